@@ -221,7 +221,7 @@ pub fn takes_space(command: &Bytes) -> bool {
     }
 }
 
-fn needs_space(operation: &Operation) -> bool {
+pub(crate) fn needs_space(operation: &Operation) -> bool {
     match operation {
         Operation::Put(_) | Operation::LeaseGrant(_) => true,
         Operation::Txn(txn) => has_put(txn),
@@ -255,7 +255,7 @@ pub(crate) struct AlarmFront {
     is_active: AtomicBool,
     /// Whether the store has had the alarm `NOSPACE`, and has not been seen with room since. This
     /// value is not replicated, so no log entry may depend on it.
-    was_full: AtomicBool,
+    pub(crate) was_full: AtomicBool,
 }
 
 impl AlarmFront {
@@ -287,21 +287,6 @@ impl Reader {
     #[must_use]
     pub fn has_alarms(&self) -> bool {
         self.shared.alarms.is_active.load(Ordering::Acquire)
-    }
-
-    /// Whether the store has had the alarm `NOSPACE`, and this replica still exceeds the quota. The
-    /// end of the alarm changes the result only if the leader has ended it. Takes no lock unless
-    /// the store was full.
-    #[must_use]
-    pub fn is_still_full(&self, quota_bytes: impl FnOnce() -> u64) -> bool {
-        if !self.shared.alarms.was_full.load(Ordering::Acquire) {
-            return false;
-        }
-        if self.usage().size_bytes > quota_bytes() {
-            return true;
-        }
-        self.shared.alarms.found_room(&self.shared.state.peek().alarms);
-        false
     }
 
     /// Whether the quota has ever raised an alarm in this store.

@@ -103,7 +103,7 @@ impl Shared {
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct Effect {
-    operation: AnyOperation,
+    pub(crate) operation: AnyOperation,
     pub has_id: bool,
     /// Whether the command is a part of a transaction across stores.
     pub is_part: bool,
@@ -163,7 +163,8 @@ impl Effect {
             .unwrap_or_default()
     }
 
-    fn frees(&self, shared: &Shared) -> bool {
+    /// Whether the command certainly deletes a key, a lease or a part of the history.
+    pub(crate) fn frees(&self, shared: &Shared) -> bool {
         match &self.operation {
             AnyOperation::Basic(Operation::DeleteRange(DeleteRangeRequest {
                 key,
@@ -172,6 +173,10 @@ impl Effect {
             })) => shared.state.read().range(&Interval::new(key, range_end)).next().is_some(),
             AnyOperation::Basic(Operation::LeaseRevoke(lease)) => {
                 shared.state.read().leases.contains(lease.id)
+            }
+            AnyOperation::Basic(Operation::Compaction(compaction)) => {
+                let state = shared.state.peek();
+                state.compacted < compaction.revision && compaction.revision <= state.readable
             }
             _ => false,
         }

@@ -24,7 +24,7 @@ use crate::{
     feature,
     hash::Mark,
     leases::Ended,
-    outcomes::{ANSWER_BYTES_MAX, Outcomes, Past},
+    outcomes::{ANSWER_BYTES_MAX, OUTCOME_COST_BYTES, Outcomes, Past},
     pages::View,
     range::header,
     request_id::RequestId,
@@ -182,6 +182,7 @@ impl Execution<'_> {
                     }
                     Ok(_) | Err(_) => answer.clone(),
                 };
+                self.shared.growth.add_answer(OUTCOME_COST_BYTES + kept.len());
                 self.outcomes.keep(id, slot, kept);
                 Ok(answer)
             }
@@ -348,6 +349,7 @@ impl Execution<'_> {
                 shared.alarms.show(&state.alarms);
                 if has_room {
                     shared.alarms.found_room(&state.alarms);
+                    shared.growth.found_room();
                 }
                 Ok(Reply::Registry)
             }

@@ -31,6 +31,7 @@ use crate::{
     leases::LeaseObserver,
     outcomes::Outcomes,
     pages::Counts,
+    quota::Growth,
     reader::Reader,
     registry::StoreObserver,
     removal::{self, Garbage},
@@ -156,6 +157,7 @@ impl Machine {
             store,
             engine_reads: AtomicU64::new(0),
             outcomes_bytes: outcomes.size_bytes().into(),
+            growth: Growth::default(),
             misses: Misses::default(),
             counts: Counts::default(),
             observers: Observers::default(),
@@ -394,6 +396,7 @@ impl StateMachine for Machine {
             }
         }
         self.shared.replies.lock().resize(0);
+        self.shared.growth.set_pending(self.shared.state.peek().head.pending_bytes());
         self.shared.outcomes_bytes.store(self.outcomes.size_bytes(), Ordering::Relaxed);
         entries.partition_point(|entry| entry.slot <= self.applied)
     }

@@ -55,7 +55,7 @@ const UNLOADED_CLIENTS_MAX: usize = 10_000;
 
 /// Estimated memory overhead of each outcome that is not in a checkpoint yet. The total cost of
 /// such an outcome is this overhead plus its encoded length.
-const OUTCOME_COST_BYTES: usize = 112;
+pub(crate) const OUTCOME_COST_BYTES: usize = 112;
 /// Estimated memory for each client whose data has changed since the last checkpoint. Includes the
 /// client's record in the next checkpoint.
 const CLIENT_COST_BYTES: usize = 160;

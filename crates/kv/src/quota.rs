@@ -1,7 +1,7 @@
 //! Decides, on the leader, whether the store has reached its quota. If the store is full, the
 //! leader raises an alarm with a command in the log ([`alarms`](crate::alarms)). When the replicas
-//! apply a command, they only check whether the alarm is active. A client can end the alarm, so
-//! each member also checks [its own size](Reader::is_still_full) before it proposes a write.
+//! apply a command, they only check whether the alarm is active. The alarm comes late, and a client
+//! can end it. So each member also checks [its own size](Reader::exceeds) before a proposal.
 //!
 //! # Which data the quota limits
 //!
@@ -37,8 +37,11 @@
 //! ends. Call [`next`](QuotaKeeper::next) several times a second, and perform the duty that it
 //! returns. If a duty fails, no special action is needed: the next call returns the duty again.
 
+mod entry;
+
 use conclave_api::etcdserverpb::AlarmType;
 
+pub(crate) use self::entry::Growth;
 use crate::reader::Reader;
 
 /// During a removal or merge of data, the store may take `quota / EXCESS_SHARE` extra bytes (rule
@@ -123,7 +126,7 @@ impl Reader {
     /// Starts to free the space of replaced and removed data, in the background. Reads and writes
     /// continue.
     pub fn reclaim(&self) {
-        self.shared.store.reclaim();
+        self.shared.garbage.reclaim(&*self.shared.store);
     }
 }
 

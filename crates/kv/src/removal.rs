@@ -231,6 +231,8 @@ impl Removed {
 pub(crate) struct Garbage {
     /// The size of the pairs that were removed but may still take space in the engine.
     bytes: AtomicU64,
+    /// The size of the removed pairs that the last requested merge frees.
+    merging_bytes: AtomicU64,
     /// The highest compaction revision for which checkpoints have removed data, or are removing it
     /// now.
     removing_to: AtomicI64,
@@ -245,6 +247,7 @@ impl Garbage {
         let is_unknown = last.is_some_and(|last| !last.compact_cursor.is_empty());
         Self {
             bytes: AtomicU64::new(if is_unknown { u64::MAX } else { 0 }),
+            merging_bytes: AtomicU64::new(0),
             removing_to: AtomicI64::new(last.map_or(NEVER_COMPACTED, |last| last.compact_target)),
             begun: Mutex::default(),
         }
@@ -267,15 +270,31 @@ impl Garbage {
     /// Counts the pairs that a completed checkpoint has removed. After the last part of a removal,
     /// starts a merge of the whole engine if enough bytes were removed.
     pub(crate) fn add(&self, removed: u64, store: &dyn StateStore, record: &CheckpointRecord) {
-        // Checkpoints run one after the other. So nothing else changes `bytes` between this line
-        // and the end of this function.
-        let bytes = self.bytes.load(Ordering::Relaxed).saturating_add(removed);
-        let is_merged = bytes > 0
+        let before = self
+            .bytes
+            .update(Ordering::Relaxed, Ordering::Relaxed, |bytes| bytes.saturating_add(removed));
+        let bytes = before.saturating_add(removed);
+        if bytes > 0
             && record.compact_cursor.is_empty()
-            && bytes >= store.size_bytes() / GARBAGE_SHARE;
-        if is_merged {
-            store.reclaim();
+            && bytes >= store.size_bytes() / GARBAGE_SHARE
+        {
+            self.reclaim(store);
         }
-        self.bytes.store(if is_merged { 0 } else { bytes }, Ordering::Relaxed);
+    }
+
+    /// Starts a merge of the whole engine.
+    pub(crate) fn reclaim(&self, store: &dyn StateStore) {
+        self.merging_bytes.store(self.unfreed_bytes(store), Ordering::Relaxed);
+        store.reclaim();
+        self.bytes.store(0, Ordering::Relaxed);
+    }
+
+    /// The size of the removed pairs that may still count in the size of the engine.
+    pub(crate) fn unfreed_bytes(&self, store: &dyn StateStore) -> u64 {
+        let bytes = self.bytes.load(Ordering::Relaxed);
+        if !store.is_reclaiming() {
+            return bytes;
+        }
+        bytes.saturating_add(self.merging_bytes.load(Ordering::Relaxed))
     }
 }

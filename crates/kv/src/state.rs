@@ -565,6 +565,7 @@ pub(crate) struct Shared {
     pub(crate) engine_reads: AtomicU64,
     /// The memory of the clients whose outcomes the store keeps.
     pub(crate) outcomes_bytes: AtomicUsize,
+    pub(crate) growth: crate::quota::Growth,
     pub(crate) misses: Misses,
     pub(crate) counts: Counts,
     /// Observers of the newest revision.

@@ -5,12 +5,12 @@ use bytes::Bytes;
 use conclave_api::errors::EtcdError;
 use conclave_auth::Credentials;
 use conclave_fair::Limit;
-use conclave_kv::alarms::takes_space;
 use conclave_kv::command;
 use conclave_kv::feature::Feature;
 use tonic::Status;
 
 use super::ServiceContext;
+use super::context::Origin;
 
 impl ServiceContext {
     /// Applies a command, and returns the reply of the state machine. The store checks the user's
@@ -26,12 +26,10 @@ impl ServiceContext {
             }
             return Ok(command);
         }
-        if let Some(full) = self.disk_full(&command) {
+        if let Some(full) = self.refuse_at_disk(&command) {
             return Err(Status::resource_exhausted(full));
         }
-        if self.exceeds_quota() && takes_space(&command) {
-            return Err(self.write_refusal(EtcdError::NoSpace.into()));
-        }
+        self.check_quota(&Origin::MEMBER, &command).await?;
         self.wait_for_token(user).await?;
         let caller = self.auth.caller(user)?;
         let mut admitted = self.admit_effect(&command, user).await?;

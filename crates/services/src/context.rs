@@ -332,9 +332,8 @@ impl ServiceContext {
                 None => Status::resource_exhausted(full),
             });
         }
-        // Few commands meet a full store, so the futures of the others should not contain these.
-        if self.exceeds_quota() && takes_space(&command) && !Box::pin(self.finds_room()).await? {
-            return Box::pin(self.refuse_at_quota(origin)).await;
+        if let Some(first_reply) = self.check_quota(origin, &command).await? {
+            return Ok(first_reply);
         }
         let mut admitted = self.admit_effect(&command, &origin.credentials).await?;
         let outcome = self.apply_admitted(origin, command).await;

@@ -17,7 +17,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, async_trait};
 
 use super::ServiceContext;
-use super::context::refusal;
+use super::context::{Origin, refusal};
 use super::stores::Actor;
 
 /// Maximum size of the data in a piece, unless `--max-request-bytes` is lower.
@@ -115,15 +115,17 @@ impl Following for FollowingService {
         } else if !self.0.backend.reader().is_following() {
             return Err(following::REFUSED.into());
         }
-        if let Some(full) = self.0.disk_full(&command::put(Revision::Next, &PutRequest::default()))
+        if let Some(full) =
+            self.0.refuse_at_disk(&command::put(Revision::Next, &PutRequest::default()))
         {
             return Err(Status::unavailable(full));
         }
         let command = following::command(request.get_ref());
         let command = command::called_by(&command, &conclave_auth::member());
         let context = Arc::clone(&self.0);
+        let proposal = command.clone();
         let applied = async move {
-            Reply::decode(context.propose(command).await?).map_err(|error| match error {
+            Reply::decode(context.propose(proposal).await?).map_err(|error| match error {
                 KvError::Malformed => Status::invalid_argument("the batch is malformed"),
                 error => refusal(error),
             })
@@ -141,10 +143,7 @@ impl Following for FollowingService {
             }
             Ok(batch) if batch.changes.is_empty() => applied.await?,
             _ => {
-                // With an alarm, the replicas decide. They accept a batch that only deletes.
-                if self.0.exceeds_quota() && !self.0.backend.reader().has_alarms() {
-                    return Err(self.0.write_refusal(EtcdError::NoSpace.into()));
-                }
+                self.0.check_quota(&Origin::MEMBER, &command).await?;
                 let account = &self.0.account;
                 self.0.check_memory_for_keys().map_err(|limit| refuse(account, limit))?;
                 applied.await?

@@ -1,4 +1,5 @@
-//! Tests that neither `alarm disarm` nor the pause for `compact_rev_key` lifts the quota.
+//! Tests the limits where a write enters. Neither `alarm disarm` nor the pause for
+//! `compact_rev_key` lifts them.
 
 use std::time::Duration;
 
@@ -7,15 +8,15 @@ use conclave_api::conclave::v1::{
     self as pb, CreateRequest, stores_client::StoresClient, transactions_client::TransactionsClient,
 };
 use conclave_api::etcdserverpb::{
-    AlarmRequest, AlarmType, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest,
-    alarm_request::AlarmAction, kv_client::KvClient, lease_client::LeaseClient,
-    maintenance_client::MaintenanceClient, request_op,
+    AlarmRequest, AlarmType, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest,
+    RequestOp, TxnRequest, alarm_request::AlarmAction, kv_client::KvClient,
+    lease_client::LeaseClient, maintenance_client::MaintenanceClient, request_op,
 };
 use conclave_api::v3lockpb::{LockRequest, lock_client::LockClient};
 use conclave_client::{Client, EtcdError, Put, Txn};
 use conclave_platform::net::TcpStream;
 use conclave_tests::requests::{exchange, page};
-use testbed::eventually;
+use testbed::{Speed, Work, eventually, fill_disk, set_speed};
 use tokio::time::sleep;
 use tonic::{Code, Request, Status, transport::Channel};
 
@@ -57,11 +58,25 @@ fn small_put() -> PutRequest {
     PutRequest { key: "small".into(), ..PutRequest::default() }
 }
 
-fn put_with_id(sequence: u64) -> Request<PutRequest> {
-    let mut request = in_store(small_put());
-    let id = format!("{:032x}-{sequence}", 7);
+fn with_id<T>(message: T, client: u64, sequence: u64) -> Request<T> {
+    let mut request = in_store(message);
+    let id = format!("{client:032x}-{sequence}");
     request.metadata_mut().insert("conclave-request-id", id.parse().unwrap());
     request
+}
+
+fn put_with_id(sequence: u64) -> Request<PutRequest> {
+    with_id(small_put(), 7, sequence)
+}
+
+fn put_across() -> pb::TxnRequest {
+    let success = vec![RequestOp { request: Some(request_op::Request::RequestPut(small_put())) }];
+    let parts = ["default", STORE].map(|store| pb::Part {
+        store: store.to_owned(),
+        success: success.clone(),
+        ..pb::Part::default()
+    });
+    pb::TxnRequest { parts: parts.into() }
 }
 
 /// Waits until the store has the alarm, and ends it.
@@ -115,13 +130,7 @@ async fn no_write_enters_a_full_store_after_a_disarm() -> Result<()> {
         let lock = in_store(LockRequest { name: "lock".into(), lease: lease.id().0 });
         assert_no_space(LockClient::new(way.clone()).lock(lock).await);
         disarm(&way).await?;
-        let parts = ["default", STORE].map(|store| pb::Part {
-            store: store.to_owned(),
-            success: success.clone(),
-            ..pb::Part::default()
-        });
-        let across = pb::TxnRequest { parts: parts.into() };
-        assert_no_space(TransactionsClient::new(way.clone()).txn(across).await);
+        assert_no_space(TransactionsClient::new(way.clone()).txn(put_across()).await);
         disarm(&way).await?;
         let post = format!(
             "POST /v3/kv/put HTTP/1.0\r\nconclave-store: {STORE}\r\ncontent-length: 14\r\n\r\n\
@@ -188,5 +197,130 @@ async fn the_pause_for_kubernetes_admits_no_other_write_and_needs_compactions() 
     ensure!(announce().await.is_err_and(|error| error.is(EtcdError::NoSpace)));
     client.compact(client.seen()).await?;
     announce().await?;
+    Ok(())
+}
+
+/// The client writes much faster than the leader measures the store.
+#[testbed::test]
+async fn the_first_fill_stops_a_sixteenth_above_the_quota() -> Result<()> {
+    const SMALL_BYTES: u64 = 10_000;
+    for server in 0..3 {
+        let servers = Servers::three()?;
+        create(&servers).await?;
+        let client = servers.client_of(server)?.in_store(STORE)?;
+        let mut stored_bytes = 0;
+        let refusal = loop {
+            match client.put(stored_bytes.to_string(), vec![1; SMALL_BYTES as usize]).await {
+                Ok(_) => stored_bytes += SMALL_BYTES,
+                Err(error) => break error,
+            }
+            ensure!(stored_bytes <= QUOTA_BYTES / 16 * 17 + SMALL_BYTES, "{stored_bytes} bytes");
+        };
+        ensure!(refusal.is(EtcdError::NoSpace), "{refusal}");
+        ensure!(stored_bytes > QUOTA_BYTES / 16 * 15, "only {stored_bytes} bytes");
+        // The leader still raises the alarm.
+        disarm(&servers.way(server)?).await?;
+    }
+    Ok(())
+}
+
+#[testbed::test]
+async fn compacted_data_that_waits_for_its_removal_stops_no_write() -> Result<()> {
+    if conclave_platform::is_system() {
+        return Ok(());
+    }
+    let servers = Servers::one()?;
+    let client = create(&servers).await?;
+    for _ in 0..9 {
+        client.put("k", vec![1; VALUE_BYTES]).await?;
+    }
+    set_speed(servers.cluster.servers()[0].name(), Work::State, Speed::HANGS);
+    client.compact(client.seen()).await?;
+    for _ in 0..4 {
+        client.put("k", vec![1; VALUE_BYTES]).await?;
+    }
+    set_speed(servers.cluster.servers()[0].name(), Work::State, Speed::default());
+    Ok(())
+}
+
+#[testbed::test]
+async fn a_transaction_across_stores_waits_for_the_room_of_a_compaction() -> Result<()> {
+    if conclave_platform::is_system() {
+        return Ok(());
+    }
+    let servers = Servers::one()?;
+    let client = create(&servers).await?;
+    fill(&client).await?;
+    let machine = servers.cluster.servers()[0].name();
+    set_speed(machine, Work::State, Speed::HANGS);
+    for key in 0..8 {
+        client.delete(format!("key-{key}")).await?;
+    }
+    client.compact(client.seen()).await?;
+    let way = servers.way(0)?;
+    disarm(&way).await?;
+    let freeing = async {
+        sleep(5 * TICK).await;
+        set_speed(machine, Work::State, Speed::default());
+    };
+    let mut transactions = TransactionsClient::new(way);
+    tokio::join!(transactions.txn(put_across()), freeing).0?;
+    Ok(())
+}
+
+/// The store keeps the answer of each request with an id, although the request changes no key.
+#[testbed::test]
+async fn a_full_store_keeps_only_a_limited_amount_of_answers() -> Result<()> {
+    const ANSWER_BYTES: u64 = 4_000;
+    let servers = Servers::one()?;
+    let client = create(&servers).await?;
+    client.put("read", vec![1; ANSWER_BYTES as usize]).await?;
+    fill(&client).await?;
+    let delete = DeleteRangeRequest { key: "missing".into(), ..DeleteRangeRequest::default() };
+    let read = RangeRequest { key: "read".into(), ..RangeRequest::default() };
+    let operations =
+        [request_op::Request::RequestDeleteRange(delete), request_op::Request::RequestRange(read)];
+    let success = operations.map(|request| RequestOp { request: Some(request) }).into();
+    let txn = TxnRequest { success, ..TxnRequest::default() };
+    let mut kv = KvClient::new(servers.way(0)?);
+    let mut senders = 0;
+    while kv.txn(with_id(txn.clone(), senders + 1, 1)).await.is_ok() {
+        senders += 1;
+        ensure!(senders * ANSWER_BYTES <= 1 << 20, "the store keeps {senders} answers");
+    }
+    ensure!(senders > 200, "the store keeps only {senders} answers");
+    disarm(&servers.way(0)?).await?;
+    assert_no_space(kv.txn(with_id(txn.clone(), senders + 1, 1)).await);
+    kv.txn(with_id(txn.clone(), 1, 1)).await?;
+    kv.txn(in_store(txn.clone())).await?;
+
+    // The client sends ids too, and can still make room.
+    for key in 0..8 {
+        ensure!(client.delete(format!("key-{key}")).await?);
+    }
+    client.compact(client.seen()).await?;
+    let quota_bytes = Some(4 * QUOTA_BYTES);
+    let set = pb::SetRequest { name: STORE.to_owned(), quota_bytes, ..pb::SetRequest::default() };
+    StoresClient::new(servers.way(0)?).set(set).await?;
+    eventually(async || Ok(kv.txn(with_id(txn.clone(), senders + 1, 1)).await.is_ok())).await
+}
+
+#[testbed::test]
+async fn a_disarm_admits_no_write_to_a_full_disk() -> Result<()> {
+    if conclave_platform::is_system() {
+        return Ok(());
+    }
+    let servers = Servers::one()?;
+    create(&servers).await?;
+    let way = servers.way(0)?;
+    let mut kv = KvClient::new(way.clone());
+    fill_disk(servers.cluster.servers()[0].name());
+    eventually(async || Ok(kv.put(in_store(small_put())).await.is_err())).await?;
+    let action = AlarmAction::Activate.into();
+    let raise = AlarmRequest { action, member_id: 1, alarm: AlarmType::Nospace.into() };
+    MaintenanceClient::new(way.clone()).alarm(in_store(raise)).await?;
+    disarm(&way).await?;
+    let refusal = kv.put(in_store(small_put())).await.unwrap_err();
+    assert_eq!(refusal.message(), "etcdserver: no space left on the member's disk");
     Ok(())
 }

@@ -10,6 +10,7 @@ use conclave_api::etcdserverpb::kv_client::KvClient;
 use conclave_api::etcdserverpb::maintenance_client::MaintenanceClient;
 use conclave_api::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, MoveLeaderRequest, RangeRequest, StatusRequest,
+    alarm_request::AlarmAction,
 };
 use conclave_consensus::GroupId;
 use conclave_node::{Config, Node, NodeError};
@@ -153,6 +154,18 @@ async fn a_follower_with_wrong_data_stops_until_it_is_rebuilt() {
 #[testbed::test]
 async fn a_leader_with_wrong_data_stops_until_it_is_rebuilt() {
     check_rebuilding(true).await;
+}
+
+#[testbed::test]
+async fn a_disarm_does_not_let_a_member_with_wrong_data_start() {
+    let cluster = with_wrong_member(false).await;
+    let AlarmMember { member_id, alarm } = cluster.alarms(0).await[0];
+    let disarm = AlarmRequest { action: AlarmAction::Deactivate.into(), member_id, alarm };
+    MaintenanceClient::new(cluster.channel(0)).alarm(disarm).await.unwrap();
+    assert_eq!(cluster.alarms(0).await, []);
+    let refused = Node::start(cluster.configs[2].clone()).await.unwrap_err();
+    assert!(is_wrong_data(&refused), "{refused}");
+    cluster.shutdown().await;
 }
 
 /// If a member's data differs from the majority's data, the member stops. `--rejoin` lets the

@@ -1,7 +1,8 @@
 //! Tests that a command is limited by what it adds to the memory, and not by its size.
 
 use conclave_api::etcdserverpb::{
-    AuthRoleAddRequest, RequestOp, TxnRequest, auth_client::AuthClient, kv_client::KvClient,
+    AlarmRequest, AlarmType, AuthRoleAddRequest, RequestOp, TxnRequest, alarm_request::AlarmAction,
+    auth_client::AuthClient, kv_client::KvClient, maintenance_client::MaintenanceClient,
     request_op::Request,
 };
 use conclave_fair::{Budget, Memory};
@@ -135,4 +136,12 @@ async fn the_largest_store_can_only_overwrite_and_its_neighbour_can_grow() {
         limit_of(AuthClient::new(large.channel.clone()).role_add(role).await),
         "memory-for-keys"
     );
+
+    // The limit does not depend on an alarm.
+    for action in [AlarmAction::Activate, AlarmAction::Deactivate] {
+        let alarm = AlarmType::Nospace.into();
+        let request = large.request(AlarmRequest { action: action.into(), member_id: 1, alarm });
+        MaintenanceClient::new(large.channel.clone()).alarm(request).await.unwrap();
+    }
+    assert_eq!(limit_of(large.put("new").await), "memory-for-keys");
 }
