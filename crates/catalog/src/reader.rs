@@ -7,9 +7,7 @@ use parking_lot::RwLock;
 
 use crate::{
     Authority, Choice, FIRST, Node, Place, PlaceError, Store, StoreSettings, Tombstone,
-    catalog::Catalog,
-    clients, place,
-    safety::{Health, Redundancy},
+    catalog::Catalog, clients, place, safety::Redundancy,
 };
 
 /// Receives notifications about changes. The apply thread calls the observer, so the observer must
@@ -210,16 +208,19 @@ impl Reader {
         self.shared.read().catalog.stores.values().cloned().collect()
     }
 
-    /// Whether a store has lost all its voters, and no restored store has taken its place. The
-    /// entry has the clients and the settings that a restore needs, so only an operator purges it.
+    /// Whether a store is lost or displaced, and no restored store has taken its place. Only an
+    /// operator purges such a store.
+    ///
+    /// A *lost* store has no voter left, but its entry has the clients and the settings that a
+    /// restore needs. A *displaced* store has its data. The cluster has deleted it
+    /// [unasked](Store::UNASKED), for a successor that has not become active.
     #[must_use]
     pub fn awaits_restore(&self, store: &Store) -> bool {
         let settings = self.settings(GroupId(store.group));
         let is_replaced = settings.is_some_and(|settings| settings.replaced_by != 0);
-        // A move can list a new replica, which gets no data without a voter.
-        let listed = Redundancy::listed(store, &self.nodes());
-        let is_lost = listed.voters().all(|(_, health)| health == Health::Gone);
-        !store.awaits_snapshot && !is_replaced && is_lost
+        let is_unasked = store.purge_at >= Store::UNASKED;
+        let is_lost = || Redundancy::listed(store, &self.nodes()).is_lost();
+        !store.awaits_snapshot && !is_replaced && (is_unasked || is_lost())
     }
 
     /// The state of a group in the catalog, for the [`Steward`](crate::Steward).

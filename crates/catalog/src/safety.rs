@@ -182,10 +182,11 @@ impl Redundancy {
         self.quorum(self.meant) >= self.meant
     }
 
-    /// Whether every replica was in a data directory that no longer exists.
+    /// Whether every voter was in a data directory that no longer exists. A move can list a new
+    /// replica, but this replica gets no data and no vote without a voter.
     #[must_use]
     pub fn is_lost(&self) -> bool {
-        self.holders.iter().all(|holder| holder.health == Health::Gone)
+        self.voters().all(|(_, health)| health == Health::Gone)
     }
 
     /// Whether so many replicas are lost or damaged that the store can never have a quorum again.

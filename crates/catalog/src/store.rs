@@ -44,7 +44,8 @@ pub struct Store {
     #[prost(uint64, tag = "8")]
     pub quota_bytes: u64,
     /// Time after which the data of a deleted store can be removed, in seconds since 1970. It does
-    /// not apply while the store [awaits a restore](crate::Reader::awaits_restore).
+    /// not apply while the store [awaits a restore](crate::Reader::awaits_restore). It can include
+    /// the mark [`UNASKED`](Self::UNASKED), so read it with [`purge_time`](Self::purge_time).
     #[prost(uint64, tag = "9")]
     pub purge_at: u64,
     /// The [version](crate::Reader::version) of the catalog after the last change of this entry.
@@ -145,6 +146,18 @@ impl Replica {
 }
 
 impl Store {
+    /// The cluster adds this mark to [`purge_at`](Self::purge_at) if it deletes a store that no
+    /// operator has given up: a lost store, or one whose name is about to go to a restored store.
+    /// The mark needs no new format. Version 0.2.0 reads it as a time after the year 3000, so it
+    /// keeps the store too.
+    pub const UNASKED: u64 = 1 << 35;
+
+    /// [`purge_at`](Self::purge_at) without its mark.
+    #[must_use]
+    pub fn purge_time(&self) -> u64 {
+        self.purge_at.checked_sub(Self::UNASKED).unwrap_or(self.purge_at)
+    }
+
     /// The number of replicas that the store gets if there are enough nodes.
     #[must_use]
     pub fn wanted_replicas(&self) -> usize {

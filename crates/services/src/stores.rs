@@ -141,7 +141,7 @@ impl StoresService {
                     node_name: name_of(replica.node).unwrap_or_default(),
                 })
                 .collect(),
-            purge_at: if stays { 0 } else { store.purge_at },
+            purge_at: if stays { 0 } else { store.purge_time() },
             client_cert_names: store.client_names,
             name: store.name,
         }

@@ -9,18 +9,20 @@
 //! So a wrong clock or a new leader can delay the removal, but never make it earlier. Only an
 //! operator can remove the data earlier, with [`purge`](crate::purge).
 //!
-//! A store that has lost all replicas is deleted too, but no time removes it. Otherwise its problem
-//! would end by itself, and a file of stores would create an empty store under its name. Its
-//! retention time begins when a restored store has taken its place.
+//! A [lost or displaced](Reader::awaits_restore) store is deleted too, but no time removes it.
+//! Otherwise its problem would end by itself, and a file of stores would create an empty store
+//! under its name. Its retention time begins when a restored store has taken its place.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use conclave_catalog::{Command, Reader, State, Store};
-use tokio::time::Instant;
+use conclave_consensus::GroupId;
+use tokio::time::{Instant, timeout};
 
 use crate::{
     Error, Node, is_lost,
     purging::{Transactions, remove_data, transactions_of},
+    repairing::most_are_healthy,
 };
 
 /// After this time, a call of [`Deletions::purge_due`] asks no further stores.
@@ -30,6 +32,22 @@ const ROUND_MAX: Duration = Duration::from_millis(500);
 #[must_use]
 pub fn purge_time(node: &dyn Node) -> u64 {
     (node.unix_time() + node.config().retention).as_secs()
+}
+
+/// The command that deletes a store although no operator has given it up. No time removes its data
+/// until a restored store has taken its place.
+#[must_use]
+pub fn unasked_deletion(node: &dyn Node, store: &Store) -> Command {
+    Command::Delete { group: store.group, purge_at: Store::UNASKED + purge_time(node) }
+}
+
+/// Whether a new replica of a store works. The group can have given it a vote, and lost its old
+/// voter, before the catalog has heard of this.
+async fn has_new_voter(node: &dyn Node, store: &Store) -> bool {
+    let mut arriving = store.replicas.clone();
+    arriving.retain(|replica| store.arriving.contains(&replica.id));
+    let answer = most_are_healthy(node, GroupId(store.group), &arriving);
+    timeout(3 * node.config().election_timeout, answer).await == Ok(true)
 }
 
 /// The deletions that the catalog's leader knows. The map's key is the store's group and the
@@ -92,13 +110,15 @@ impl Deletions {
                         remove_data(node, &store, done).await?;
                     }
                 }
-            } else if store.state() == State::Active && is_lost(&store, &nodes) {
+            } else if store.state() == State::Active
+                && (now < until || store.arriving.is_empty())
+                && !has_new_voter(node, &store).await
+            {
                 tracing::error!(
                     store = store.name,
                     "all replicas of a store are lost: see docs/operations/way-back.md"
                 );
-                node.change(Command::Delete { group: store.group, purge_at: purge_time(node) })
-                    .await?;
+                node.change(unasked_deletion(node, &store)).await?;
             }
         }
         Ok(())
@@ -130,7 +150,7 @@ impl Deletions {
         now: Instant,
     ) -> bool {
         self.known.get(&(store.group, store.purge_at)).is_some_and(|known| {
-            unix_now.as_secs() >= store.purge_at
+            unix_now.as_secs() >= store.purge_time()
                 && now.duration_since(known.since) >= retention
                 && known.postponed_until.is_none_or(|until| now >= until)
         })

@@ -20,7 +20,7 @@ mod repairing;
 mod sealing;
 
 pub use self::{
-    deletions::{Deletions, purge_time},
+    deletions::{Deletions, purge_time, unasked_deletion},
     leading::{has_duty, lead},
     leaving::prepare_removal,
     moving::Moves,

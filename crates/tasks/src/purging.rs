@@ -33,9 +33,8 @@ pub(crate) enum Transactions {
     Lost,
 }
 
-/// Whether every replica of a store was in a data directory that is now lost. This happens after
-/// `--force-new-cluster`, or after the removal of stopped members. A replica that is still arriving
-/// counts too, because `--force-new-cluster` can continue with it.
+/// Whether every voter of a store was in a data directory that is now lost. This happens after
+/// `--force-new-cluster`, or after the removal of stopped members.
 #[must_use]
 pub fn is_lost(store: &Store, nodes: &[catalog::Node]) -> bool {
     Redundancy::listed(store, nodes).is_lost()

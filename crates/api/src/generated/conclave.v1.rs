@@ -4158,7 +4158,8 @@ pub struct Store {
     /// The replicas that the store should have.
     #[prost(message, repeated, tag = "6")]
     pub replicas: ::prost::alloc::vec::Vec<Replica>,
-    /// Time after which the data of a deleted store can be removed, in seconds since 1970.
+    /// Time after which the data of a deleted store can be removed, in seconds since 1970. It is 0
+    /// for a lost or displaced store, which stays until a command purges it.
     #[prost(uint64, tag = "7")]
     pub purge_at: u64,
     /// The names of the client certificates that can use the store. If this is empty, the store serves

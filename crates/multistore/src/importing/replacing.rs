@@ -4,19 +4,22 @@
 //! revision of the old one. The member then deletes and seals the old store, and checks that its
 //! last revision is still lower. So no revision, and no fencing token, occurs twice under the name.
 //! Only a standby keeps the revisions of its source.
+//!
+//! If the member stops after the deletion, the old store is *displaced*. It stays until an operator
+//! repeats the replacement, undeletes it or purges it.
 
 use std::{sync::Arc, time::Duration};
 
 use conclave_api::conclave::v1::Origin;
 use conclave_backend::StoreError;
-use conclave_catalog::{Command, Refusal, State, Store};
+use conclave_catalog::{Refusal, State, Store};
 use conclave_consensus::{GroupId, NodeId, node_mutant};
 use conclave_kv::{
     snapshot_file::{revision_after, revision_of_clock},
     stores::Seal,
 };
 use conclave_runtime::utc;
-use conclave_tasks::{is_lost, purge_time};
+use conclave_tasks::{is_lost, unasked_deletion};
 use futures::{
     StreamExt as _,
     future::{join_all, try_join_all},
@@ -182,8 +185,7 @@ impl<'a> Replacement<'a> {
     async fn end_store(&self, pair: &Pair, is_forced: bool) -> Result<(), StoreError> {
         let mut old = Store::clone(&pair.old);
         if old.state() == State::Active {
-            let delete =
-                Command::Delete { group: old.group, purge_at: purge_time(&*self.imports.tasks) };
+            let delete = unasked_deletion(&*self.imports.tasks, &old);
             old = self.imports.catalog.change(delete).await?.ok_or(Refusal::NotFound)?;
         }
         if !pair.answers {

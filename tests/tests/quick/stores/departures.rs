@@ -124,3 +124,37 @@ async fn the_cluster_deletes_a_store_whose_only_replica_is_lost() {
     };
     within("the store is deleted", stores.changes.wait_for(deleted)).await;
 }
+
+#[testbed::test]
+async fn a_store_is_lost_if_its_only_voter_is_gone_during_a_move() {
+    let mut cluster = Cluster::start(4).await;
+    let mut request = NewStore::default();
+    request.name = "a".to_owned();
+    request.replica_count = 1;
+    let group = cluster.stores(0).admin().create(request).await.unwrap().group;
+    cluster.stores(0).nodes().stop_moves(true).await.unwrap();
+    let store = cluster.stores(0).catalog.group().await.reader.store(GroupId(group)).unwrap();
+    let voter = store.replicas[0].node;
+    let lost = cluster.index_of(voter);
+    let target = (lost + 1) % 4;
+    let other = (lost + 2) % 4;
+    cluster.stop(lost).await;
+    cluster.wait_for_catalog(other).await;
+    let places = vec![cluster.stores(target).place];
+    let begin = Command::Move { group, version: store.version, places };
+    cluster.stores(other).catalog.change(begin).await.unwrap();
+    cluster.remove_stopped(voter).await;
+
+    let stores = Arc::clone(cluster.stores(other));
+    until("the store is reported as lost", async || {
+        stores.health().metrics().await.facts.iter().any(|facts| facts.is_lost)
+    })
+    .await;
+    // A drain waits while any node expects a replica.
+    let catalog = &stores.catalog.group().await.reader;
+    let shares = conclave_catalog::shares(&catalog.stores(), &catalog.nodes(), &[]);
+    assert!(shares.values().all(|share| share.arriving == 0), "{shares:?}");
+    cluster.remove(target).await;
+    cluster.wait_for_catalog(other).await;
+    stores.admin().purge("a", true).await.unwrap();
+}

@@ -8,6 +8,8 @@ use conclave_bolt::{Layout, Writer};
 use conclave_catalog::{State, Store};
 use conclave_datadir::snapshot_file::{self, SnapshotFileError};
 use conclave_kv::snapshot_file::LogPosition;
+use conclave_multistore::RETENTION;
+use conclave_tasks::Deletions;
 use sha2::{Digest as _, Sha256};
 
 use super::*;
@@ -173,4 +175,74 @@ async fn the_old_store_serves_until_its_successor_is_complete_and_takes_over() {
     assert!(put(&replaced, "k", "3").await > last + 1_000_000);
     assert_ne!(replaced.shown_cluster_id(), a.shown_cluster_id());
     assert_eq!(replaced.identity(), a.identity());
+}
+
+impl Cluster {
+    /// Purges stores as the catalog's leader would in two days, until the store `group` is gone.
+    async fn purge_by_time(&self, group: u64) {
+        let stores = self.stores(0);
+        let catalog = stores.catalog.group().await;
+        testbed::set_clock_error("test", 2 * RETENTION.as_secs().cast_signed());
+        until("time purges the store", async || {
+            let mut deletions = Deletions::default();
+            deletions.update(&catalog.reader.stores(), Instant::now() - RETENTION);
+            let _ = stores.keeper.keep_entries(catalog, &mut deletions).await;
+            catalog.reader.store(GroupId(group)).is_none()
+        })
+        .await;
+        testbed::set_clock_error("test", 0);
+    }
+
+    /// The ids of the stores that the first member reports as displaced.
+    async fn displaced(&self) -> Vec<u64> {
+        let facts = self.stores(0).health().metrics().await.facts;
+        facts.iter().filter(|store| store.is_displaced).map(|store| store.id).collect()
+    }
+}
+
+#[testbed::test]
+async fn a_store_stays_if_its_replacement_stops_after_the_deletion() {
+    for is_repeated in [true, false] {
+        let cluster = Cluster::start(1).await;
+        cluster.create(0, "a").await;
+        let stores = cluster.stores(0);
+        let old = stores.id("a").unwrap();
+        let a = cluster.open(0, "a").await;
+        put(&a, "k", "saved").await;
+        let file = cluster.save(&a);
+        put(&a, "k", "newest").await;
+        let mut successor = named("a");
+        successor.settings.origin.get_or_insert_default().replaces = old;
+        let mut held = successor.clone();
+        held.is_held = true;
+        let copy = file.try_clone().unwrap();
+        let new = stores.admin().create_from(held, copy, 0).await.unwrap().group;
+
+        let catalog = &stores.catalog.group().await.reader;
+        let mut replacing = stores.admin().replace(vec![new], false);
+        let deleted = poll_fn(|context| match catalog.named("a") {
+            None => Poll::Ready(()),
+            Some(_) => replacing.as_mut().poll(context).map(|ended| panic!("{ended:?}")),
+        });
+        within("the old store is deleted", deleted).await;
+        drop(replacing);
+        // The leader looks at the old store first.
+        cluster.purge_by_time(new).await;
+        assert!(catalog.store(GroupId(old)).is_some(), "time has purged the only data");
+        assert_eq!(cluster.displaced().await, [old]);
+
+        if is_repeated {
+            stores.admin().create_from(successor, file, 0).await.unwrap();
+        } else {
+            stores.admin().undelete("a", None).await.unwrap();
+        }
+        let value = if is_repeated { "saved" } else { "newest" };
+        assert_eq!(get(&cluster.open(0, "a").await, "k").await.as_deref(), Some(value));
+        if !is_repeated {
+            stores.admin().delete("a").await.unwrap();
+        }
+        assert!(cluster.displaced().await.is_empty());
+        cluster.purge_by_time(old).await;
+        cluster.shutdown().await;
+    }
 }
