@@ -215,7 +215,7 @@ async fn a_tiny_quota_needs_a_unit() {
     let at = format!("--endpoints={}", cluster.endpoint(0));
     let apply = format!("store apply -f {} {at}", file.display());
     works(&format!("store create a --quota-bytes=65536 {at}")).await;
-    for number in [8, 500, 4096] {
+    for number in [8, 500, 4096, 5000, 65535] {
         let hint = format!("at least 65536 (64 KiB): add a unit, as in {number}MiB");
         fails(&format!("store create b --quota-bytes={number} {at}"), 2, &hint).await;
         fails(&format!("store set a --quota-bytes={number} {at}"), 2, &hint).await;

@@ -17,7 +17,6 @@ use conclave_admin::{
 };
 use conclave_api::conclave::v1 as pb;
 use conclave_catalog::{DEFAULT_NAME, NAMES_MAX, check_name};
-use conclave_config::sizes::{format_size, parse_size};
 use conclave_config::{flags::yaml_bool, home};
 use conclave_platform::text::{self, Alphabet};
 
@@ -140,7 +139,7 @@ fn read_store(node: &Node<'_>, dir: &Path) -> Result<Wanted, String> {
         return Err(invalid(REPLICAS.name, "expected 1, 3, 5 or 7"));
     }
     PLAIN.iter().chain([&settings::HOME.name]).try_for_each(|key| value(key).map(drop))?;
-    if let Some(quota) = value(QUOTA.name)?.filter(|quota| !is_exported(quota)) {
+    if let Some(quota) = value(QUOTA.name)? {
         settings::check_quota(quota).map_err(|expected| invalid(QUOTA.name, &expected))?;
     }
     let join = |node, between| {
@@ -177,12 +176,6 @@ fn read_store(node: &Node<'_>, dir: &Path) -> Result<Wanted, String> {
     let credentials = value(DIR_FLAG.name)?.map(|path| locate(path, dir)).transpose();
     let credentials = credentials.map_err(|expected| invalid(DIR_FLAG.name, expected))?;
     Ok(Wanted { name: name.to_owned(), engine, change, authorities, authority_ids, credentials })
-}
-
-/// Whether `store export` writes this quota without a unit, as it does if no short size is exact.
-/// The file of a store that has a tiny quota already must stay valid.
-fn is_exported(quota: &str) -> bool {
-    quota.parse::<u64>().is_ok_and(|bytes| parse_size(&format_size(bytes)) != Some(bytes))
 }
 
 /// Commas separate the names, except in an item such as `{exact: "Acme, Inc."}`. For an empty list,

@@ -11,6 +11,7 @@ use conclave_admin::store::{
 };
 use conclave_api::conclave::v1::{self as pb, planned_change::Change};
 use conclave_catalog::{DEFAULT_NAME, pool_text};
+use conclave_config::QUOTA_BYTES_MIN;
 use conclave_config::sizes::{format_size, parse_size};
 use serde::Serialize;
 
@@ -187,6 +188,8 @@ fn texts(store: &pb::SetRequest, settings: &pb::SettingsChange) -> [Option<Strin
     let number = |number: u64| if number == 0 { "default".to_owned() } else { number.to_string() };
     let size = |bytes: u64| match format_size(bytes) {
         text if bytes > 0 && parse_size(&text) == Some(bytes) => text,
+        // A small number without a unit would be refused.
+        _ if (1..QUOTA_BYTES_MIN).contains(&bytes) => format!("{bytes}B"),
         _ => number(bytes),
     };
     let count = |count: u32| number(count.into());
