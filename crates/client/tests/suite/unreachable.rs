@@ -63,15 +63,21 @@ async fn the_error_suggests_tls_if_the_server_breaks_each_connection() {
                 let _ = stream.write_all(alert).await;
             }
         });
-        loop {
-            let mut errors = errors(&client).await;
-            errors.push(client.with_timeout(LIMIT).get("a").await.unwrap_err());
-            let texts: Vec<_> = errors.iter().map(Error::reason).collect();
-            // On a busy machine, the limit can pass before the server closes the connection.
-            if !texts.iter().any(|text| text.contains("no answer") || text.contains("within")) {
-                assert!(texts.iter().all(|text| text.contains("https://")), "{texts:?}");
-                break;
+        // On a busy machine, the limit can pass before the server closes the connection. So each
+        // kind of call must give the hint once, but not all of them in the same round.
+        let mut has_hint = [false; 6];
+        let hinted = async {
+            while has_hint.contains(&false) {
+                let mut errors = errors(&client).await;
+                errors.push(client.with_timeout(LIMIT).get("a").await.unwrap_err());
+                for (error, has_hint) in errors.iter().zip(&mut has_hint) {
+                    let text = error.reason();
+                    let is_late = text.contains("no answer") || text.contains("within");
+                    assert!(is_late || text.contains("https://"), "{text}");
+                    *has_hint |= text.contains("https://");
+                }
             }
-        }
+        };
+        timeout(Duration::from_secs(60), hinted).await.unwrap();
     }
 }
