@@ -22,6 +22,7 @@ use crate::{
     output::notice,
     progress::Progress,
     store::calls::{explained, is_older},
+    store::observe::is_denied,
 };
 
 /// The override of each command that can harm a store.
@@ -86,6 +87,8 @@ pub async fn harms(
             notice("the member is too old to check whether this harms a client: upgrade it");
             return Ok(pb::Harms::default());
         }
+        // The member refuses the change too, and its audit then names that change.
+        Err(error) if is_denied(&error) && !is_from_file => return Ok(pb::Harms::default()),
         answer => answer?,
     };
     if !harms.silent_members.is_empty() {

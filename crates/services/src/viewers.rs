@@ -8,14 +8,13 @@ use conclave_kv::auth::Caller;
 use super::ServiceContext;
 
 /// The methods that the role allows. `Alarm` checks for itself that only `root` changes an alarm.
-pub(crate) const PATHS: [&str; 17] = [
+pub(crate) const PATHS: [&str; 16] = [
     "/etcdserverpb.Cluster/MemberList",
     "/etcdserverpb.Maintenance/Status",
     "/etcdserverpb.Maintenance/Alarm",
     "/conclave.v1.Stores/List",
     "/conclave.v1.Stores/Show",
     "/conclave.v1.Tenants/List",
-    "/conclave.v1.Tenants/Check",
     "/conclave.v1.Nodes/List",
     "/conclave.v1.Room/Survey",
     "/conclave.v1.Room/Check",

@@ -99,7 +99,7 @@ async fn is_reported_intact(client: &Client, name: &str) -> Result<bool, Failure
     }))
 }
 
-fn is_denied(error: &Error) -> bool {
+pub(crate) fn is_denied(error: &Error) -> bool {
     use EtcdError::{PermissionDenied, UserEmpty, UserNotFound};
     matches!(
         error,

@@ -133,7 +133,7 @@ impl Harmed {
             }
             Harm::Strays => "first stop these clients, or run `conclave store close-default`",
             Harm::NameReturns(_) | Harm::AuthorityReturns => {
-                "leave this client out, or free it with `conclave store release`"
+                "leave this client out, or free it with `conclave store release ID`"
             }
             Harm::Above(_) => "give each store the authority that signs only its own clients",
             Harm::OpenBesideDomain => {

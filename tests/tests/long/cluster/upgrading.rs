@@ -275,7 +275,7 @@ async fn an_older_cluster_gets_all_features_while_it_is_mixed_and_still_returns(
     mixed.check_format(FORMAT_OF_LEVEL_1)?;
 
     // The commands ask the first node, which has this version. Stores need only the level 4.
-    mixed.trial.conclave(&["store", "domain", DOMAIN])?;
+    mixed.trial.conclave(&["store", "domain", DOMAIN, "--give-up=default"])?;
     mixed.trial.conclave(&["store", "create", "shop"])?;
     retry("all members have the level 8", async || mixed.check_format(FORMAT_OF_LEVEL_8)).await;
     let writers = Writers::start(&mixed.trial, "shop")?;

@@ -137,7 +137,7 @@ async fn credentials_are_created_rotated_and_revoked() {
         assert!(client.get("key").await.unwrap().is_some());
     }
     site.refuses("revoke t7 --except='the ca.pem'", "lacks these credentials").await;
-    site.refuses("revoke t7 --except=new/authority.crt", "clients still use").await;
+    site.refuses("revoke t7 --except=new/authority.crt", "t7 would lose a client at work").await;
     let id = &site.json("credentials").await["credentials"][0]["id"];
     site.json(&format!("revoke t7 --id={id}")).await;
     assert!(old.get("key").await.is_err() && site.tenant("new").get("key").await.is_ok());
@@ -171,7 +171,9 @@ async fn a_file_changes_only_what_differs_and_removes_only_with_prune() {
     assert_eq!(site.apply(&one, "").await, "keep b, keep a");
     assert_eq!(site.apply(&one, "--prune").await, "change b, delete a");
     let paxos = json!({ "name": "b", "engine": "paxos" });
-    for (store, why) in [(&both[0], "store undelete"), (&both[1], "revoked"), (&paxos, "engine")] {
+    for (store, why) in
+        [(&both[0], "store undelete"), (&both[1], "store release"), (&paxos, "engine")]
+    {
         let file = json!({ "stores": [{ "name": "c" }, store] });
         fs::write(site.path("old.yaml"), file.to_string()).unwrap();
         site.refuses("apply -f - < old.yaml", why).await;

@@ -7,7 +7,6 @@ use std::time::Duration;
 use conclave_tls::Certificate;
 use tokio::time::sleep;
 
-use crate::commands::cluster::{conclave, start};
 use crate::commands::init::{Made, fails, files, operand, works};
 
 const NEWEST: &str = "use the newest copy";
@@ -133,19 +132,6 @@ async fn a_step_of_a_rotation_names_the_clients_that_it_would_lock_out() {
     works(&made.init("revoke bob")).await;
     rotate(&made, "end --give-up=open").await;
     works(&(made.flags("viewers/ann") + "store list")).await;
-}
-
-#[testbed::test]
-async fn the_end_of_a_rotation_of_credentials_spares_their_connected_clients() {
-    let (made, _nodes) = Made::finished().await;
-    let (admin, dir) = (made.flags("admin"), made.dir.display());
-    let _watch = start(&(made.flags("stores/shop") + "watch k"));
-    sleep(Duration::from_secs(1)).await;
-    works(&format!("{admin} store rotate shop --credentials={dir}/new")).await;
-    let revoke = format!("{admin} store revoke shop --except={dir}/new/authority.crt");
-    let refused = conclave(&revoke).await;
-    assert_eq!(refused.code, 1, "{refused:?}");
-    works(refused.errors.split('`').nth(1).unwrap().strip_prefix("conclave ").unwrap()).await;
 }
 
 #[testbed::test]

@@ -67,7 +67,7 @@ async fn a_lost_cluster_gets_its_stores_back() {
     for line in [
         "store create t1 --quota-bytes=1000000",
         "store create t2 --engine=paxos --replicas=1",
-        "store domain stores.example",
+        "store domain stores.example --give-up=default",
     ] {
         let outcome = conclave(&format!("{line} --endpoints={endpoint}")).await;
         assert_eq!(outcome.code, 0, "{outcome:?}");

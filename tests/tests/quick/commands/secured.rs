@@ -83,7 +83,9 @@ async fn all_commands_and_their_advice_work_with_tls_users_and_a_store() {
     follow(&well(run("node drain n1").await).errors).await;
     assert_eq!(well(run("node list").await).errors, "");
     follow(&run("store create t3 --snapshot=t1.db").await.errors).await;
-    for line in ["store create t3 --snapshot=t1.db", "store delete t2", "store purge t2"] {
+    for line in
+        ["store create t3 --snapshot=t1.db", "store delete t2 --give-up=t2", "store purge t2"]
+    {
         well(run(line).await);
     }
 

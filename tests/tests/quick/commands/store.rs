@@ -141,7 +141,7 @@ async fn mistakes_with_stores_are_named() {
         let text = if code == 0 { &outcome.output } else { &outcome.errors };
         assert_eq!((outcome.code, text.contains(shown)), (code, true), "{line}: {outcome:?}");
     }
-    let set = run("store domain stores.example").await;
+    let set = run("store domain stores.example --give-up=default").await;
     assert_eq!(set.output, "Clients can choose a store by the host NAME.stores.example\n");
     let list = shown(&run("store list --json").await);
     assert_eq!(

@@ -22,7 +22,7 @@ async fn a_command_skips_addresses_that_refuse_connections_or_never_answer() {
         format!("status --endpoints {to_all}"),
         // This request changes the cluster. So the client retries it only when no server can have
         // applied it.
-        format!("store domain stores.test --endpoints {to_all}"),
+        format!("store domain stores.test --give-up=default --endpoints {to_all}"),
     ] {
         let shown = conclave(&command).await;
         // The silent addresses can cost two seconds, after which a command says why it waits.
