@@ -24,6 +24,10 @@ pub const REVOKED: &str = "REVOKED";
 pub const REVOKED_NEW: &str = "REVOKED.new";
 /// The recipients and the revoked keys of a restored snapshot, until the catalog has them.
 pub const PROTECTION: &str = "PROTECTION";
+/// Records how long each member wants to keep the archive and the back-ups.
+pub const RETENTIONS: &str = "RETENTIONS";
+/// The next version of [`RETENTIONS`], while the node writes it.
+pub const RETENTIONS_NEW: &str = "RETENTIONS.new";
 /// After a clean stop, lists the stores whose replica has all that the member has shown.
 pub const CLEAN_STOP: &str = "CLEAN_STOP";
 /// The next version of [`CLEAN_STOP`], while the node writes it.

@@ -83,6 +83,14 @@ pub struct Backup {
     pub keep: u32,
 }
 
+impl Backup {
+    /// The time that the kept files of a busy store cover.
+    #[must_use]
+    pub fn retention(&self) -> Duration {
+        self.interval.saturating_mul(self.keep)
+    }
+}
+
 /// Reads the quota. As in etcd, zero means the default, and negative numbers mean no quota.
 pub(super) fn quota(settings: &Settings) -> Result<Quota, ConfigError> {
     let flag = "quota-backend-bytes";

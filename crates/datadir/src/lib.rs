@@ -4,6 +4,7 @@
 //! <data-dir>/LOCK       held (flock) for as long as a node runs on the directory
 //! <data-dir>/IDENTITY   JSON: format, cluster, member and its initial configuration; synced
 //! <data-dir>/PEERS      JSON: the id of each other member's data directory
+//! <data-dir>/RETENTIONS protobuf: how long each member keeps the archive and the back-ups
 //! <data-dir>/REVOKED    text: the revoked keys, if there are any
 //! <data-dir>/fixtures   the certificate that the node made for clients (`--auto-tls`)
 //! <data-dir>/…          the log and the state of the node's stores
@@ -57,7 +58,7 @@ use conclave_config::{
     engine::Engine,
     layout::{
         CLEAN_STOP, CLEAN_STOP_NEW, FIXTURES, IDENTITY, IDENTITY_NEW, LOCK, LOG, PEERS, PEERS_NEW,
-        REVOKED, REVOKED_NEW, STATE,
+        RETENTIONS, RETENTIONS_NEW, REVOKED, REVOKED_NEW, STATE,
     },
 };
 
@@ -85,12 +86,14 @@ const REMOVED: &str = "removed";
 /// The files of a node, in the order in which [`DataDir::clear`] removes them. The order matters if
 /// the node crashes halfway. At its next start, the node must see from the remaining files that the
 /// member has no data.
-const CONTENTS: [&str; 12] = [
+const CONTENTS: [&str; 14] = [
     REMOVED,
     CLEAN_STOP,
     CLEAN_STOP_NEW,
     PEERS,
     PEERS_NEW,
+    RETENTIONS,
+    RETENTIONS_NEW,
     REVOKED,
     REVOKED_NEW,
     FIXTURES,

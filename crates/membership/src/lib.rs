@@ -312,6 +312,11 @@ impl Members {
         self.learns.load(Ordering::Relaxed)
     }
 
+    /// Whether this member has created its cluster with its present data directory.
+    pub fn is_founder(&self) -> bool {
+        self.admission.bootstrap.founding
+    }
+
     /// Whether this member counts as a learner only because it does not know its role yet.
     pub fn is_joining(&self) -> bool {
         !self.knows_role.load(Ordering::Acquire) && self.is_learner()

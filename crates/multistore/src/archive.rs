@@ -16,6 +16,7 @@ use conclave_backend::{BoxFuture, StoreError, Uploads};
 use conclave_bucket::Probe;
 use conclave_catalog::{
     Amendment, CATALOG, ClusterChange, DEFAULT, DEFAULT_NAME, Encryption, FIRST, Listing, Place,
+    State,
 };
 use conclave_consensus::{Boot, Entry, GroupId, LogSlice, Membership, NodeId, Slot, SlotRange};
 use conclave_datadir::identity::new_incarnation;
@@ -34,7 +35,7 @@ use conclave_store::{
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use crate::{catalog::Catalog, duties::Recipients, reports::reachable};
+use crate::{catalog::Catalog, duties::Recipients, reports::reachable, retentions::Retentions};
 
 /// The number of threads that read and compress for the archive.
 const THREADS: usize = 2;
@@ -140,6 +141,7 @@ pub struct Uploader {
     pub(crate) place: Place,
     pub(crate) default: Arc<ReplicatedBackend>,
     pub(crate) catalog: Arc<Catalog>,
+    pub(crate) retentions: Arc<Retentions>,
     pub(crate) archive: Arc<Archive>,
 }
 
@@ -248,10 +250,30 @@ impl Uploader {
         self.catalog.propose_change(Amendment::History { old, new }.encode()).await.map(drop)
     }
 
-    fn periods(&self, group: GroupId) -> Option<Policy> {
+    /// See [`upload::Node::confirm_keep`].
+    async fn confirmed_keep(&self, group: GroupId) -> Option<Duration> {
+        let longest = self.retentions.longest().await;
+        // An operator may have raised the store's own value while this member was cut off.
+        let catalog = &self.catalog.barrier().await.ok()?.reader;
+        // A lost or displaced store counts as deleted, and its archive may be its only copy.
+        if catalog.store(group).is_some_and(|store| store.state() == State::Deleted) {
+            return None;
+        }
+        // Its restore also reads the catalog and the manifests of its last moments.
+        if group == CATALOG && catalog.stores().iter().any(|store| catalog.awaits_restore(store)) {
+            return None;
+        }
+        let of_members = longest.map_or(Duration::MAX, |longest| longest.archive());
+        self.periods(group, of_members)
+            .map(|policy| policy.keep)
+            .filter(|keep| *keep < Duration::MAX)
+    }
+
+    /// The policy of a group, if the members keep the archive for `keep_of_members`.
+    fn periods(&self, group: GroupId, keep_of_members: Duration) -> Option<Policy> {
         let flags = self.node.config.archive.as_ref()?;
         if group == DEFAULT {
-            return Some(Policy::new(DEFAULT_NAME, flags.interval, flags.keep));
+            return Some(Policy::new(DEFAULT_NAME, flags.interval, keep_of_members));
         }
         let catalog = &self.catalog.get()?.reader;
         let or = |seconds: u32, flag| {
@@ -264,7 +286,7 @@ impl Uploader {
                 .into_iter()
                 .filter_map(|store| catalog.settings(GroupId(store.group)));
             let (interval, keep) =
-                settings.fold((flags.interval, flags.keep), |(interval, keep), of| {
+                settings.fold((flags.interval, keep_of_members), |(interval, keep), of| {
                     (
                         interval.min(or(of.archive_interval_seconds, interval)),
                         keep.max(or(of.archive_keep_seconds, keep)),
@@ -275,7 +297,7 @@ impl Uploader {
         let (store, own) = (catalog.store(group)?, catalog.settings(group).unwrap_or_default());
         let (interval, keep) = (
             or(own.archive_interval_seconds, flags.interval),
-            or(own.archive_keep_seconds, flags.keep),
+            or(own.archive_keep_seconds, keep_of_members),
         );
         (!own.archive_off).then(|| Policy::new(&store.name, interval, keep))
     }
@@ -324,9 +346,13 @@ impl upload::Node for Uploader {
     }
 
     fn policy(&self, group: GroupId) -> Option<Policy> {
-        let mut policy = self.periods(group)?;
+        let mut policy = self.periods(group, self.retentions.longest_known().archive())?;
         policy.keys_version = self.encryption(group).map_or(0, |keys| keys.version);
         Some(policy)
+    }
+
+    fn confirm_keep(&self, group: GroupId) -> BoxFuture<'_, Option<Duration>> {
+        Box::pin(self.confirmed_keep(group))
     }
 
     fn encryption(&self, group: GroupId) -> Option<Encryption> {

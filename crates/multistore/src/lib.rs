@@ -16,6 +16,7 @@
 //! - Any node can ask all others for the state of their replicas (`census`).
 //! - Each node measures its disk and its stores for the planner (`room`).
 //! - Each node uploads the changes of the groups that it leads (`archive`).
+//! - The members tell each other how long they keep their copies (`retentions`).
 //! - A node creates stores from snapshots (`importing`), and has its damaged replicas rebuilt
 //!   (`replicas::repair`).
 //!
@@ -59,6 +60,8 @@ mod recovery;
 mod replicas;
 mod reports;
 mod requests;
+mod retentions;
+mod rollout;
 mod room;
 mod settings;
 mod succession;
@@ -101,6 +104,8 @@ use self::{
     replicas::{Hosted, HostedReplica, Rebuilder, Repairs, Runner},
     reports::{ReportRequest, Reporter},
     requests::Administration,
+    retentions::Retentions,
+    rollout::Rollout,
     room::Gauges,
     settings::Editor,
     succession::Turnover,
@@ -156,8 +161,8 @@ pub struct NodeStores {
     administration: Arc<Administration>,
     nodes: Arc<Nodes>,
     rebuilder: Arc<Rebuilder>,
-    /// The router keeps only a weak reference.
-    _recipients: Arc<Recipients>,
+    /// The router keeps only weak references.
+    _routes: (Arc<Recipients>, Arc<Retentions>),
 }
 
 impl fmt::Debug for NodeStores {
@@ -192,10 +197,11 @@ impl NodeStores {
             part!(Local: fitness, node, place, default, changes, catalog, hosted),
         );
         let hash_checks = Arc::new(HashChecks::new(local.clone()));
-        let backups = Backups::new(local.clone()).map(Arc::new);
-        let uploader = archive
-            .as_ref()
-            .map(|archive| part!(Uploader: node, handle, place, default, catalog, archive));
+        let retentions = part!(Retentions: node, default, catalog; state);
+        let backups = Backups::new(local.clone(), retentions.clone()).map(Arc::new);
+        let uploader = archive.as_ref().map(
+            |archive| part!(Uploader: node, handle, place, default, catalog, retentions, archive),
+        );
 
         // What the node observes.
         let locator = part!(Locator: node, place, default, changes, catalog, hosted, fitness);
@@ -206,8 +212,9 @@ impl NodeStores {
         let reporter = part!(Reporter: node, handle, place, default, catalog, hosted, repairs,
             fitness, gauges, readiness);
         let census = part!(CensusTaker: node, default, catalog, reporter);
+        let rollout = part!(Rollout: node, fitness, readiness, census; turn, asked);
         let monitor = part!(Monitor: node, handle, place, default, catalog, hosted, repairs,
-            fitness, gauges, readiness, census, hash_checks, backups, archive; usage);
+            fitness, gauges, readiness, rollout, census, hash_checks, backups, archive; usage);
 
         // What the node changes.
         let editor = part!(Editor: node, catalog, backups);
@@ -252,14 +259,20 @@ impl NodeStores {
             spawn(async move { checks.answer_leader(request, respond) });
         });
         recipients.add_routes(&peer_router);
+        retentions.add_routes(&peer_router);
+        if let Some(backups) = &backups {
+            backups.add_routes(&peer_router);
+        }
 
         let judged = readiness.clone();
         let duties = duties::run(local, reconciliation.clone(), hash_checks, backups.clone());
         let mut running = vec![
             handle.spawn_vital("fitness", fitness.run(move || judged.was_ready())),
             handle.spawn_vital("readiness", readiness.clone().become_ready(reporter)),
+            handle.spawn_vital("rollout", rollout.run()),
             handle.spawn_vital("catalog", catalog_start.run()),
             handle.spawn_vital("recipients", recipients.clone().record_own_protection()),
+            handle.spawn_vital("retentions", retentions.clone().announce()),
             handle.spawn_vital("duties", duties),
             handle.spawn_vital("catalog-leader", keeper.clone().run()),
             handle.spawn_vital("zone", nodes.clone().set_own_zone()),
@@ -271,7 +284,7 @@ impl NodeStores {
                 .push(handle.spawn_vital("archive", uploader.run(peer_router, recipients.clone())));
         }
         if let Some(backups) = backups {
-            running.push(handle.spawn_vital("backups", backups.save_lists()));
+            running.push(handle.spawn_vital("backups", backups.run()));
         }
         let stores = Self {
             node,
@@ -292,7 +305,7 @@ impl NodeStores {
             administration,
             nodes,
             rebuilder,
-            _recipients: recipients,
+            _routes: (recipients, retentions),
         };
         (Arc::new(stores), running)
     }

@@ -2,9 +2,10 @@
 //! can read the files.
 //!
 //! A member checks each file before it gives the file its final name. So every file with a final
-//! name is complete. Members can share a directory, because each one deletes only its own files.
-//! Before each back-up, a member reads its newest file again (`newest`).
+//! name is complete. Members can share a directory, because no member deletes the files of another
+//! member of its cluster. Before each back-up, a member reads its newest file again (`newest`).
 
+mod left;
 mod newest;
 mod room;
 
@@ -28,7 +29,10 @@ use thiserror::Error;
 use tokio::time::{Instant, timeout};
 
 use self::newest::Newest;
-pub use self::room::Room;
+pub use self::{
+    left::{Purges, Series},
+    room::Room,
+};
 use conclave_config::{Backup, layout};
 use conclave_datadir::{
     backup_list::List,
@@ -194,9 +198,14 @@ impl BackupError {
 }
 
 impl Backups {
-    pub(crate) fn new(settings: Backup, member_id: u64, incarnation: u64) -> Self {
+    pub(crate) fn new(
+        settings: Backup,
+        member_id: u64,
+        incarnation: u64,
+        is_founder: bool,
+    ) -> Self {
         let files = Files::new(&settings, member_id, settings.dir.clone(), DATA);
-        let files = Files { incarnation, ..files };
+        let files = Files { incarnation, is_founder, ..files };
         Self {
             interval: settings.interval,
             files,
@@ -311,6 +320,9 @@ pub struct Files {
     pub keys: Keys,
     /// The id of the member's data directory.
     pub incarnation: u64,
+    /// Whether the data directory has begun its cluster. If so, the files of the member's earlier
+    /// data directory come from an earlier cluster.
+    pub is_founder: bool,
 }
 
 impl Files {
@@ -324,10 +336,11 @@ impl Files {
             ending: kind.ending,
             mark: "",
             keep: settings.keep,
-            lifetime: settings.interval.saturating_mul(settings.keep),
+            lifetime: settings.retention(),
             room,
             keys: Keys::default(),
             incarnation: 0,
+            is_founder: false,
         }
     }
 
@@ -377,7 +390,7 @@ impl Files {
         {
             for (_, old) in self.find(self.ending)? {
                 let name = name_of(&old);
-                if name < newest.rekeyed_file && name != newest.name && !newest.keeps(&old) {
+                if name < newest.rekeyed_file && name != newest.name && !newest.outlasts(&old) {
                     remove(&old)?;
                 }
             }
@@ -516,7 +529,7 @@ impl Files {
         let mut older = self.find(self.ending)?;
         // Never delete the new file. If the clock was set back, the new file can seem to be the
         // oldest file.
-        older.retain(|(_, path)| *path != file && !newest.keeps(path));
+        older.retain(|(_, path)| *path != file && !newest.outlasts(path));
         // If the clock was set back, older files can have a later date in their name than the new
         // file. Delete these files first.
         older.sort_by_key(|(_, path)| *path < file);
@@ -545,7 +558,9 @@ impl Files {
             ..previous.cloned().unwrap_or_default()
         };
         let older = Vec::from_iter(self.find(self.ending)?.into_iter().map(|(_, path)| path));
-        newest.kept.retain(|name| older.iter().any(|path| path.ends_with(name)));
+        for names in [&mut newest.kept, &mut newest.of_earlier_clusters] {
+            names.retain(|name| older.iter().any(|path| path.ends_with(name)));
+        }
         if let Some(last) = previous.filter(|last| last.incarnation != self.incarnation) {
             let is_good = |path: &&PathBuf| match name_of(path).cmp(&last.name) {
                 Ordering::Equal => is_confirmed(path) && !last.is_damaged,
@@ -553,6 +568,10 @@ impl Files {
             };
             newest.kept.extend(older.iter().filter(is_good).max().map(|path| name_of(path)));
             newest.kept.push(last.name.clone());
+            if self.is_founder {
+                let earlier = older.iter().filter(|path| *path != file);
+                newest.of_earlier_clusters = earlier.map(|path| name_of(path)).collect();
+            }
         }
         let recipients = newest.protection.recipients();
         let is_rekeyed = match previous {
@@ -599,7 +618,7 @@ mod tests {
 
     fn backups(dir: &Path, member_id: u64) -> Backups {
         let interval = Duration::from_secs(3600);
-        Backups::new(Backup { dir: dir.to_owned(), interval, keep: 2 }, member_id, 0)
+        Backups::new(Backup { dir: dir.to_owned(), interval, keep: 2 }, member_id, 0, true)
     }
 
     fn reader() -> Reader {

@@ -134,7 +134,9 @@ impl OpenStore {
         tasks.push(group.handle.spawn_vital("quota", enforcer.follow(updates)));
         let settings = config.backup.clone().filter(|_| group.id() == DATA);
         let incarnation = node.members.incarnation(member.0).unwrap_or_default();
-        let backups = settings.map(|settings| Backups::new(settings, member.0, incarnation).into());
+        let is_founder = node.members.is_founder();
+        let backups = settings
+            .map(|settings| Backups::new(settings, member.0, incarnation, is_founder).into());
         let catch_up = self.catch_up.clone();
         let store = Store { group, leases, awaited, state, tokens, contact, catch_up, backups };
         (Arc::new(ReplicatedBackend::new(Arc::clone(node), store, quota_bytes)), tasks)

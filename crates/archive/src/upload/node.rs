@@ -52,6 +52,13 @@ pub trait Node: Send + Sync {
     /// Runs work that reads the disk or compresses data, at the group's cost.
     fn work(&self, group: GroupId, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'_, ()>;
 
+    /// How far back the archive of a group must reach, by the present settings of all members.
+    /// `None` if nothing may expire now. The uploads ask this before they delete objects, because
+    /// [`Policy::keep`] can be outdated. The default suits members that always agree.
+    fn confirm_keep(&self, group: GroupId) -> BoxFuture<'_, Option<Duration>> {
+        Box::pin(async move { Some(self.policy(group)?.keep) })
+    }
+
     /// How a group is encrypted. `None` if the group is purged. The default has no recipients.
     fn encryption(&self, _group: GroupId) -> Option<Encryption> {
         Some(Encryption::default())

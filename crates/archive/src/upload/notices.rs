@@ -312,7 +312,7 @@ impl Uploads<'_> {
             && let Some(policy) = self.node.policy(catalog)
         {
             reports.pruning.is_busy = true;
-            jobs.push(self.prune_manifests(policy.keep).boxed());
+            jobs.push(self.prune_manifests(policy.keep.min(PRUNE_PERIOD)).boxed());
         }
         jobs
     }
@@ -388,15 +388,18 @@ impl Uploads<'_> {
         reports.claims.retain(|group, _| error.is_some() || self.node.policy(*group).is_some());
     }
 
-    async fn prune_manifests(&self, keep: Duration) {
+    async fn prune_manifests(&self, pause: Duration) {
+        let keep = self.node.confirm_keep(conclave_catalog::CATALOG).await;
         let now = self.archiver.now();
+        // Without a keep, only the manifests go that readers no longer use.
+        let oldest = keep.map_or(Time(0), |keep| now - keep);
         let undeleted = self.archiver.reports.lock().pruning.undeleted.clone();
         let pruned = match retention::delete(self.bucket, Vec::from_iter(undeleted)).await {
-            Ok(_) => retention::prune_manifests(self.bucket, self.history, now - keep, now).await,
+            Ok(_) => retention::prune_manifests(self.bucket, self.history, oldest, now).await,
             refused => refused,
         };
         let pruning = &mut self.archiver.reports.lock().pruning;
-        pruning.rests_until = pruned.is_ok().then(|| Instant::now() + keep.min(PRUNE_PERIOD));
+        pruning.rests_until = pruned.is_ok().then(|| Instant::now() + pause);
         pruning.end("(manifests)", pruned.err().as_ref(), PRUNE_PERIOD);
     }
 }

@@ -384,9 +384,11 @@ impl Uploads<'_> {
         self.audit(replica, policy).await?;
         let undeleted = replica.duty.lock().lanes[Lane::Pruning as usize].undeleted.clone();
         retention::delete(self.bucket, Vec::from_iter(undeleted)).await?;
-        let now = self.archiver.now();
-        let (stream, refusals) = (self.stream(replica), &replica.refused_floors);
-        retention::prune(self.bucket, stream, now - policy.keep, now, refusals).await?;
+        if let Some(keep) = self.node.confirm_keep(replica.group).await {
+            let now = self.archiver.now();
+            let (stream, refusals) = (self.stream(replica), &replica.refused_floors);
+            retention::prune(self.bucket, stream, now - keep, now, refusals).await?;
+        }
         let rest = (policy.keep / 4).min(6 * list_period(policy)).clamp(TICK, PRUNE_PERIOD);
         replica.duty.lock().lanes[Lane::Pruning as usize].rests_until = Some(Instant::now() + rest);
         Ok(0)

@@ -30,9 +30,10 @@ use tokio::{
 
 use super::{
     Local,
+    old_backups::ClearFiles,
     queue::{Duty, LOOK_AGAIN},
 };
-use crate::catalog::catch_up;
+use crate::{catalog::catch_up, retentions::Retentions};
 
 /// The text that log lines show for the list of stores, in place of a store's name.
 pub(super) const THE_LIST: &str = "the list of stores";
@@ -56,6 +57,9 @@ struct Saved {
     is_read: bool,
     /// When this member has last read the file. Zero if there is no back-up.
     checked_at: Duration,
+    /// The version of the store's entry in the catalog before the back-up began. `None` if the node
+    /// has restarted since then, or if the file is damaged.
+    entry_version: Option<u64>,
     /// The Unix time at which the store was first due on this member.
     arrived_at: Duration,
 }
@@ -113,6 +117,8 @@ pub(crate) struct Backups {
     /// if nothing has changed.
     pub(super) list: Arc<tokio::sync::Mutex<Option<List>>>,
     pub(crate) counts: BackupCounts,
+    pub(crate) clear: Mutex<ClearFiles>,
+    pub(super) retentions: Arc<Retentions>,
     saved: Mutex<BTreeMap<GroupId, Saved>>,
     prepared: OnceCell<()>,
 }
@@ -154,6 +160,9 @@ impl Duty for Backups {
                 if is_first || found.is_none() {
                     saved.until = found.as_ref().map_or(Duration::ZERO, |found| found.saved_at);
                 }
+                if found.is_none() {
+                    saved.entry_version = None;
+                }
                 self.saved.lock().insert(group, saved);
                 pause = if is_first && found.is_some() {
                     // A store that has a back-up waits for its turn, behind those that have none.
@@ -174,16 +183,31 @@ impl Duty for Backups {
 
 impl Backups {
     /// `None` if the node makes no back-ups.
-    pub(crate) fn new(local: Local) -> Option<Self> {
-        let (list, counts, saved, prepared) = Default::default();
+    pub(crate) fn new(local: Local, retentions: Arc<Retentions>) -> Option<Self> {
+        let (list, counts, clear, saved, prepared) = Default::default();
         Some(Self {
             settings: local.node.config.backup.clone()?,
             local,
             list,
             counts,
+            clear,
+            retentions,
             saved,
             prepared,
         })
+    }
+
+    /// Does the work that belongs to no single store. Never returns.
+    pub(crate) async fn run(self: Arc<Self>) {
+        self.prepare().await;
+        futures::join!(self.save_lists(), self.expire_files(), self.count_clear_files());
+    }
+
+    /// For each store with a checked back-up, the version that its entry in the catalog had before
+    /// that back-up began. The back-up has all that the former replicas of this version have saved.
+    pub(super) fn entry_versions(&self) -> BTreeMap<u64, u64> {
+        let saved = self.saved.lock();
+        saved.iter().filter_map(|(group, saved)| Some((group.0, saved.entry_version?))).collect()
     }
 
     pub(crate) fn metrics(&self) -> BackupMetrics {
@@ -230,14 +254,17 @@ impl Backups {
             return Some(self.files_of_list());
         }
         let (store, place) = (self.local.catalog.get()?.reader.store(group)?, self.local.place);
-        let mut files = Files::of_store(&self.settings, place.node, &store.name, store.group);
-        files.incarnation = place.incarnation;
-        Some(files)
+        let files = Files::of_store(&self.settings, place.node, &store.name, store.group);
+        Some(self.of_this_directory(files))
     }
 
     pub(super) fn files_of_list(&self) -> Files {
-        let mut files = Files::of_list(&self.settings, self.local.place.node);
+        self.of_this_directory(Files::of_list(&self.settings, self.local.place.node))
+    }
+
+    fn of_this_directory(&self, mut files: Files) -> Files {
         files.incarnation = self.local.place.incarnation;
+        files.is_founder = self.local.node.members.is_founder();
         files
     }
 
@@ -245,11 +272,16 @@ impl Backups {
     /// Returns false after an error.
     async fn save_one(&self, group: GroupId, last: &mut Saved, found: Option<Found>) -> bool {
         let now = utc::now();
+        let catalog = &self.local.catalog.group().await.reader;
+        let entry_version = catalog.store(group).map(|store| store.version);
         let (Some(files), Some((name, end))) = (self.files(group), self.end(group)) else {
             return true;
         };
-        let protection = Protection::of(&self.local.catalog.group().await.reader, group);
+        let protection = Protection::of(catalog, group);
+        // After a move, other members delete their files when this one has a newer file. A replica
+        // that is cut off sees no new entries, so only a save with its barrier proves that.
         let is_current = last.end == Some(end)
+            && last.entry_version == entry_version
             && found.is_some_and(|found| group == CATALOG || found.protection == protection);
         if !is_current || !renew(files.clone(), self.local.group(group)).await {
             if let Err(error) = self.save_current(files, group).await {
@@ -261,6 +293,7 @@ impl Backups {
         }
         self.counts.errors.lock().remove(&group);
         (last.until, last.checked_at, last.end) = (now, now, Some(end));
+        last.entry_version = entry_version;
         true
     }
 

@@ -31,8 +31,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 impl Backups {
     /// Saves the list after each change of the catalog. Never returns.
-    pub(crate) async fn save_lists(self: Arc<Self>) {
-        self.prepare().await;
+    pub(super) async fn save_lists(&self) {
         let reader = &self.local.catalog.group().await.reader;
         let mut has_failed = false;
         let mut protection = None;
@@ -99,6 +98,14 @@ impl Backups {
         saving.await.unwrap_or(Err(BackupError::Stopped))
     }
 
+    pub(super) fn origin(&self, catalog: &Reader) -> Origin {
+        let incarnations = catalog.nodes().into_iter().map(|node| node.incarnation);
+        Origin {
+            cluster: id(self.local.node.members.identity().cluster_id),
+            incarnations: incarnations.chain([self.local.place.incarnation]).map(id).collect(),
+        }
+    }
+
     fn list_to_save(&self, catalog: &Reader) -> List {
         // Read the version first. If the catalog changes meanwhile, the list counts as outdated.
         let version = catalog.version();
@@ -110,7 +117,6 @@ impl Backups {
                 .map(|store| listed(catalog, store))
                 .collect()
         };
-        let incarnations = nodes.iter().map(|node| node.incarnation);
         let members = self.local.node.members.list().into_iter();
         let members = members.filter(|member| nodes.iter().any(|node| node.id == member.id));
         let mut cluster = ClusterChange::default();
@@ -119,10 +125,7 @@ impl Backups {
         cluster.archive_recipients = catalog.encryption(conclave_catalog::CATALOG).recipients;
         List {
             cluster,
-            origin: Origin {
-                cluster: id(self.local.node.members.identity().cluster_id),
-                incarnations: incarnations.chain([self.local.place.incarnation]).map(id).collect(),
-            },
+            origin: self.origin(catalog),
             version,
             members: members.map(|member| (id(member.id), member.name)).collect(),
             domain: catalog.domain().map(|domain| domain.to_string()),

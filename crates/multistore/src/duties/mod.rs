@@ -8,6 +8,7 @@ mod compaction;
 mod hash_checks;
 mod leader_balance;
 mod list_backups;
+mod old_backups;
 mod protection;
 mod queue;
 mod reconcile;

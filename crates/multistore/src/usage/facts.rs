@@ -73,6 +73,11 @@ impl<'a> Survey<'a> {
         facts.backup_age_seconds =
             newest.as_ref().and_then(|it| age_seconds(it.saved_at.as_secs()));
         facts.backup_checked_at = newest.map(|newest| newest.checked_at.as_secs());
+        if let Some(backups) = &self.monitor.backups {
+            let clear = backups.clear.lock().clone();
+            facts.clear_backup_count = clear.count;
+            facts.clear_backup_directories = clear.directories;
+        }
         let keys = self.monitor.catalog.get().map(|catalog| catalog.reader.encryption(CATALOG));
         let (used, own) =
             (keys.unwrap_or_default().recipients, &self.monitor.node.config.archive_recipients);

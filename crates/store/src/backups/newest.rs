@@ -42,6 +42,10 @@ pub(super) struct Newest {
     /// When that file was saved, in seconds since 1970.
     #[prost(uint64, tag = "8")]
     pub(super) rekeyed_at: u64,
+    /// All files that earlier clusters have saved with this member's id. They never expire, but a
+    /// full volume loses those that are not in `kept`.
+    #[prost(string, repeated, tag = "9")]
+    pub(super) of_earlier_clusters: Vec<String>,
 }
 
 impl Newest {
@@ -51,12 +55,7 @@ impl Newest {
     }
 
     pub(super) fn write(&self, record: &Path) -> io::Result<()> {
-        let directory = record.parent().unwrap_or(record);
-        layout::create_private(directory)?;
-        let mut unfinished = record.as_os_str().to_owned();
-        unfinished.push(super::UNFINISHED);
-        layout::replace_text(Path::new(&unfinished), record, &self.encode_to_vec(), 0o600)?;
-        File::open(directory)?.sync_all()
+        write_record(record, self)
     }
 
     /// Reads the whole file, and compares it with the checksum.
@@ -70,6 +69,21 @@ impl Newest {
     pub(super) fn keeps(&self, file: &Path) -> bool {
         self.kept.iter().any(|name| file.ends_with(name))
     }
+
+    /// Whether neither time nor newer files end this file.
+    pub(super) fn outlasts(&self, file: &Path) -> bool {
+        self.keeps(file) || self.of_earlier_clusters.iter().any(|name| file.ends_with(name))
+    }
+}
+
+/// Replaces a file in the hidden directory durably.
+pub(super) fn write_record(record: &Path, contents: &impl Message) -> io::Result<()> {
+    let directory = record.parent().unwrap_or(record);
+    layout::create_private(directory)?;
+    let mut unfinished = record.as_os_str().to_owned();
+    unfinished.push(super::UNFINISHED);
+    layout::replace_text(Path::new(&unfinished), record, &contents.encode_to_vec(), 0o600)?;
+    File::open(directory)?.sync_all()
 }
 
 pub(super) fn sha256(file: &Path) -> io::Result<Vec<u8>> {

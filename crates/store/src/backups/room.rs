@@ -18,12 +18,12 @@ use conclave_storage::DiskSpace;
 use super::{BackupError, is_confirmed, newest::Newest};
 
 /// The directory of the records about the newest files.
-const CHECKSUMS: &str = ".checksums";
+pub(super) const CHECKSUMS: &str = ".checksums";
 
 /// One member's part of a `--backup-dir`.
 #[derive(Clone, Debug)]
 pub struct Room {
-    root: PathBuf,
+    pub(super) root: PathBuf,
     pub(super) member: String,
 }
 

@@ -2,6 +2,7 @@
 //! clusters have TLS, users and named stores.
 
 mod checks;
+mod expiry;
 mod recipients;
 
 use std::{
