@@ -53,6 +53,30 @@ impl NodesService {
         found.cloned().ok_or_else(unknown)
     }
 
+    /// Describes a node that is about to be added. Refuses it if it could not start: the flag
+    /// `--initial-cluster` lists `NAME=URL,…` for all members, and joins the URLs of equal names.
+    fn new_member(&self, name: String) -> Result<Member, Status> {
+        if name.contains([',', '=']) || name.contains(char::is_control) {
+            return Err(Status::invalid_argument(
+                "the name of a node has no comma, no equals sign and no control characters",
+            ));
+        }
+        let members = self.context.backend.members();
+        // The waiting member can have this name, and a further member would make its flag wrong.
+        if let Some(Member { id, .. }) = members.iter().find(|member| member.name.is_empty()) {
+            return Err(Status::failed_precondition(format!(
+                "the member {id:x} does not run: start it first; if it is gone, run `etcdctl \
+                 member remove {id:x}`"
+            )));
+        }
+        if members.iter().any(|member| member.name == clean(&name)) {
+            return Err(Status::failed_precondition(format!(
+                "another member has the name {name:?}: choose a new one"
+            )));
+        }
+        Ok(Member { id: NodeChange::NEW_NODE, name, ..Member::default() })
+    }
+
     /// After its start, a member needs a moment to learn the names of the others. In a rolling
     /// restart, the next check arrives in this moment.
     async fn await_names(&self, nodes: &[String]) {
@@ -74,7 +98,7 @@ impl NodesService {
         let pb::SetNodeRequest { node, zone, weight, draining, is_new } = request;
         let zone = zone.map(|zone| clean(&zone).to_owned());
         let member = match is_new {
-            true => Member { id: NodeChange::NEW_NODE, name: node, ..Member::default() },
+            true => self.new_member(node)?,
             false => self.member(&node)?,
         };
         let mut change = NodeChange::default();
@@ -279,8 +303,8 @@ impl room_server::Room for NodesService {
         if answer.stores.iter().all(|danger| give_up.contains(&danger.word)) {
             if !answer.stores.is_empty() && dangers::is_stuck(&*self.stores, id).await {
                 return Err(Status::failed_precondition(
-                    "etcdserver: a store without a quorum cannot leave a running node: stop the \
-                     node, and repeat the command",
+                    "etcdserver: a store without a quorum cannot leave a running node, nor can one \
+                     whose pool has no other node: stop the node, and repeat the command",
                 ));
             }
             let given_up = answer.stores.drain(..).map(|danger| danger.word);

@@ -51,6 +51,11 @@ async fn nodes_are_listed_with_their_replicas_and_changed_by_name_or_id() {
     .assert_eq(&lines(replies));
     let preview = ask(&running, "nodes", r#"preview {"node": "m2", "is_new": true}"#).await;
     assert!(preview.ends_with(r#"{"name":"m2","weight":1000}]}"#), "{preview}");
+    for (name, why) in [("m1", "another member has"), ("m1 ", "another member"), ("a,b", "comma")] {
+        let call = format!(r#"preview {{"node": "{name}", "is_new": true}}"#);
+        let refused = ask(&running, "nodes", &call).await;
+        assert!(refused.contains("400 ") && refused.contains(why), "{refused}");
+    }
     let refused = ask(&running, "nodes", r#"set {"node": "m2", "is_new": true}"#).await;
     assert!(refused.contains(r#"400 "is_new is only for a preview"#), "{refused}");
     let refused = ask(&running, "nodes", &long).await;
