@@ -48,6 +48,12 @@ pub fn advise(text: &str, arguments: &Arguments) {
     notice(&with_connection(text, arguments));
 }
 
+/// The flags of the command line that open a connection, apart from the endpoints and passwords.
+/// Each flag begins with a space.
+pub fn credential_flags(arguments: &Arguments) -> String {
+    flags(&["cacert", "insecure-skip-tls-verify", "cert", "key", "user"], arguments)
+}
+
 fn complete(recommended: &str, arguments: &Arguments) -> String {
     // The value in the message stays, because a command refuses a repeated flag.
     let missing = |names: &[&str]| {

@@ -14,10 +14,12 @@ use std::sync::Arc;
 use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
 use conclave_admin::{
     Command, Failure, Run,
+    advice::credential_flags,
     arguments::{Arguments, Flag},
     connection::{Connection, block_on},
     output::Format,
 };
+use conclave_config::secrets::without_logins;
 use conclave_platform::process::{Signals, has_terminal};
 use conclave_platform::task::spawn_in;
 use conclave_transport::Port;
@@ -50,7 +52,12 @@ const CONNECTIONS_MAX: usize = 128;
 
 async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let (format, port) = (Format::of(arguments)?, arguments.value("port")?.unwrap_or(0));
-    let relay = Relay::new(Connection::of(arguments)?.client().await?).await?;
+    let connection = Connection::of(arguments)?;
+    let for_commands = serde_json::json!({
+        "endpoints": without_logins(&connection.endpoints().join(",")),
+        "credentials": credential_flags(arguments),
+    });
+    let relay = Relay::new(connection.client().await?.as_visitor(), for_commands).await?;
     let Port { listener, address } = Port::open((Ipv4Addr::LOCALHOST, port).into(), false)
         .map_err(|error| format!("cannot listen on port {port}: {error}; choose another --port"))?;
     let random = generate::<[u8; 32]>(&SystemRandom::new()).map_err(|_| "no random numbers")?;
@@ -129,6 +136,19 @@ fn is_from_own_page(headers: &HeaderMap, secret: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_page_adds_endpoints_to_exactly_the_commands_that_take_them() {
+        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../console/page/parts/commands.js");
+        let script = std::fs::read_to_string(file).unwrap();
+        let list = script.split_once("const LOCAL = [").unwrap().1.split_once(']').unwrap().0;
+        let local = Vec::from_iter(list.split('\'').skip(1).step_by(2));
+        for command in crate::COMMANDS {
+            let words = format!("{} ", command.name);
+            let is_local = local.iter().any(|name| words.starts_with(&format!("{name} ")));
+            assert_eq!(is_local, !command.connects, "{}", command.name);
+        }
+    }
 
     #[test]
     fn a_call_needs_the_secret_a_local_host_and_the_same_origin() {

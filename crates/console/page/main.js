@@ -3,9 +3,9 @@
 import { read, write } from './parts/address.js';
 import { show } from './parts/bytes.js';
 import { button, el } from './parts/dom.js';
-import { replace } from './parts/focus.js';
-import { problem } from './parts/problem.js';
-import { connection, readOnce, repeat } from './parts/request.js';
+import { markFocus } from './parts/focus.js';
+import { problem, wayToStart } from './parts/problem.js';
+import { connection, readOnce } from './parts/request.js';
 import * as session from './parts/session.js';
 import { update } from './parts/table.js';
 import * as busy from './views/busy.js';
@@ -39,26 +39,16 @@ function open(address) {
   const store = address.store ?? 'default';
   shown.close.abort();
   shown = { view: address.view, store, close: new AbortController() };
-  const current = shown;
-  const { signal } = current.close;
-  replace(main);
+  // After Enter on a tab, the same tab of the new view gets the focus.
+  const restore = markFocus();
+  main.replaceChildren();
   main.scrollTop = 0;
-  const starting = (async () => start({ main, address, store, signal }))();
-  starting.then(
-    (opened) => {
-      current.move = opened?.move;
-    },
-    (failure) => {
-      if (signal.aborted) return;
-      // An old link can name a member or a lease that is gone.
-      const href = write({ view: address.view, store: address.store });
-      const way = href !== write(address) && { label: 'Open the view from its start', href };
-      replace(
-        main,
-        problem(failure, store, () => open(address), way),
-      );
-    },
-  );
+  try {
+    shown.move = start({ main, address, store, signal: shown.close.signal })?.move;
+  } catch (failure) {
+    main.replaceChildren(problem(failure, store, null, wayToStart(address)));
+  }
+  restore();
 }
 
 function showFrame(address) {
@@ -146,16 +136,24 @@ connection.addEventListener('change', () => {
     : '';
 });
 
-// An action that failed without its own message must not fail silently.
+// An action that failed without its own message must not fail silently. The message stays until
+// the user does something else.
 addEventListener('unhandledrejection', (event) => {
   // A closed view ends its requests.
-  if (event.reason?.name === 'AbortError') event.preventDefault();
-  else main.prepend(problem(event.reason, shown.store));
+  if (event.reason?.name === 'AbortError') return event.preventDefault();
+  const notice = problem(event.reason, shown.store);
+  const remove = () => notice.remove();
+  addEventListener('click', remove, { once: true });
+  addEventListener('hashchange', remove, { once: true });
+  return main.prepend(notice);
 });
 
 addEventListener('hashchange', go);
 go();
-repeat(SECONDS, new AbortController().signal, () => mayListStores && !place.hidden && readStores());
+setInterval(
+  () => mayListStores && !place.hidden && !document.hidden && readStores(),
+  SECONDS * 1000,
+);
 if (session.secret()) {
   userOfCommand = (await readOnce('console/caller', null).catch(() => ({}))).user ?? '';
   showUser(shown.store);

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use bytes::{Buf as _, BufMut as _, Bytes};
 use conclave_admin::Failure;
 use conclave_client::{Client, Error, EtcdError};
-use http::{Request, Response, uri::PathAndQuery};
+use http::{HeaderValue, Request, Response, header::CONTENT_TYPE, uri::PathAndQuery};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
 use parking_lot::Mutex;
@@ -14,9 +14,10 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::{Status, body::Body, client::Grpc, metadata::AsciiMetadataValue, transport::Channel};
 
 /// The beginnings of the paths that the page calls. The relay refuses all others.
-const PATHS: [&str; 9] = [
+const PATHS: [&str; 10] = [
     "/v3/console/",
     "/v3/nodes/",
+    "/v3/room/check",
     "/v3/room/survey",
     "/v3/kv/range",
     "/v3/kv/txn",
@@ -25,19 +26,26 @@ const PATHS: [&str; 9] = [
     "/v3/cluster/member/list",
     "/v3/cluster/member/add",
 ];
+/// Only the relay serves this path. The page completes its commands with the answer.
+const CONNECTION: &str = "/v3/console/connection";
 const REQUEST_ID: &str = "conclave-request-id";
 /// A call with a larger request or answer fails.
 const BYTES_MAX: usize = 64 << 20;
 
 pub(super) struct Relay {
     client: Client,
+    /// The answer for [`CONNECTION`].
+    connection: serde_json::Value,
     /// A client for each store whose last call has succeeded.
     stores: Mutex<HashMap<String, Client>>,
 }
 
 impl Relay {
     /// Fails if the cluster has no console, or refuses the credentials.
-    pub(super) async fn new(client: Client) -> Result<Self, Failure> {
+    pub(super) async fn new(
+        client: Client,
+        connection: serde_json::Value,
+    ) -> Result<Self, Failure> {
         for path in ["/conclave.v1.Console/Caller", "/conclave.v1.Console/Fleet"] {
             let asked = client.ask(Bytes::new(), |way, request| send(way, path, request, None));
             asked.await.map_err(|error| {
@@ -45,7 +53,7 @@ impl Relay {
                 format!("cannot open the console: {why}; check the connection flags")
             })?;
         }
-        Ok(Self { client, stores: Mutex::default() })
+        Ok(Self { client, connection, stores: Mutex::default() })
     }
 
     pub(super) async fn answer(
@@ -53,6 +61,11 @@ impl Relay {
         request: Request<Incoming>,
     ) -> Result<Response<Body>, Status> {
         let (head, body) = request.into_parts();
+        if head.uri.path() == CONNECTION {
+            let mut answer = Response::new(Body::new(self.connection.to_string()));
+            answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+            return Ok(answer);
+        }
         if !PATHS.iter().any(|known| head.uri.path().starts_with(known)) {
             return Err(Status::not_found("the console does not use this method"));
         }

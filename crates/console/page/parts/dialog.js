@@ -10,32 +10,33 @@ import { logins } from './session.js';
 
 /**
  * Opens a dialog. Returns its parts: the `heading`, `body` for the content, `actions` for buttons,
- * `signal`, which ends requests when the dialog closes, `close`, and the promise `closed`.
+ * `signal`, which ends requests when the dialog closes, `close`, and the promise `closed`. A dialog
+ * that changes a store gets its name in `store`, and shows it.
  *
  * `say(text)` shows why an action has failed, or removes this message. The message takes the focus,
  * so the user cannot pass over it with a second Enter.
  */
-export function openDialog(title) {
-  const closing = new AbortController();
-  const { signal } = closing;
+export function openDialog(title, store) {
   const heading = el('h2', { id: 'dialog-title', tabindex: -1, autofocus: true }, title);
   const body = el('div', { class: 'body' });
   const message = el('p', { class: 'error', role: 'alert', tabindex: -1 });
   const waiting = el('p', { class: 'error', role: 'status' });
-  const close = () => dialog.close();
-  const actions = el('div', { class: 'actions' }, button('Cancel', close));
+  const actions = el('div', { class: 'actions' });
   const dialog = el(
     'dialog',
     { 'aria-labelledby': 'dialog-title' },
     heading,
+    Boolean(store) && el('p', { class: 'store' }, 'In the store ', el('strong', null, store)),
     body,
     message,
     waiting,
     actions,
   );
+  const { close, signal } = showModal(dialog);
+  actions.append(button('Cancel', close));
   const showConnection = () => {
-    waiting.textContent = connection.failure
-      ? `${connection.failure.message} The page tries again until you cancel. The cluster applies the change only once. If you cancel, the change can still happen.`
+    waiting.textContent = connection.change
+      ? `${connection.change.message} The page tries again until you cancel. The cluster applies the change only once. If you cancel, the change can still happen.`
       : '';
   };
   connection.addEventListener('change', showConnection, { signal });
@@ -44,12 +45,6 @@ export function openDialog(title) {
     message.textContent = text;
     if (text) message.focus();
   };
-  showModal(dialog);
-  const closed = new Promise((resolve) => {
-    dialog.addEventListener('close', () => {
-      closing.abort();
-      resolve();
-    });
-  });
+  const closed = new Promise((resolve) => signal.addEventListener('abort', resolve));
   return { heading, body, say, actions, signal, close, closed };
 }

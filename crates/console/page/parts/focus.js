@@ -33,13 +33,25 @@ export function replace(element, ...content) {
   restore();
 }
 
-/** Shows a dialog. When it closes, it leaves the page, and the focus returns. */
+/**
+ * Shows a dialog. It closes when the address changes, because its question is about what the page
+ * has shown. The focus then returns.
+ *
+ * Returns `close`, and a `signal` that ends when the dialog closes.
+ */
 export function showModal(dialog) {
   const restore = markFocus();
-  dialog.addEventListener('close', () => {
+  const closing = new AbortController();
+  const { signal } = closing;
+  const close = () => {
+    dialog.close();
     dialog.remove();
+    closing.abort();
     restore();
-  });
+  };
+  dialog.addEventListener('close', close, { signal });
+  addEventListener('hashchange', close, { signal });
   document.body.append(dialog);
   dialog.showModal();
+  return { close, signal };
 }

@@ -1,14 +1,14 @@
 // Calls the JSON gateway of the node that serves this page.
 //
-// If the node does not answer, or the cluster has no leader, a call waits and tries again until it
-// succeeds or its view closes. Writes carry a request id, so the cluster applies a repeated write
-// only once.
+// If the node does not answer, or the cluster has no leader, a read fails after a moment, and
+// `current.js` says so. A change waits and tries again until it succeeds or its dialog closes.
+// Writes carry a request id, so the cluster applies a repeated write only once.
 
 import * as session from './session.js';
 
-/** Maximum time for an answer. A busy cluster answers with an error before this time ends. */
-const PATIENCE_MS = 15_000;
 const RETRY_MS = 1_000;
+/** A read tries again for this long, so that an election does not disturb the views. */
+const GRACE_MS = 1_500;
 /** Codes of gRPC. */
 const UNKNOWN = 2;
 const INVALID = 3;
@@ -24,28 +24,36 @@ const CLOSED = /is closed to all but administrators/;
 
 /**
  * An error that the page shows to the user. `isUncertain` means that the call can have had its
- * effect all the same.
+ * effect all the same. `isOfStore` means that the node answers, but the store does not.
+ * `isOfMetrics` means that the page comes from an address for metrics, which lacks the method.
  */
 export class Failure extends Error {
-  constructor(kind, message, isUncertain = false) {
+  constructor(kind, message, details) {
     super(message);
     this.kind = kind;
-    this.isUncertain = isUncertain;
+    Object.assign(this, details);
   }
 }
 
-/** The calls that wait for the node or for a leader, with the reasons. */
+/** The calls and views that wait for the node or for a leader, with the reasons. */
 const waiting = new Map();
 
-/** Says whether calls wait: `failure` is the reason, or `null`. */
-export const connection = Object.assign(new EventTarget(), { failure: null });
+/**
+ * Says whether anything waits: `failure` is the reason, or `null`. `change` is the same for the
+ * calls that change something.
+ */
+export const connection = Object.assign(new EventTarget(), { failure: null, change: null });
 
-function report(attempts, failure) {
-  if (failure) waiting.set(attempts, failure);
-  else waiting.delete(attempts);
-  const [newest = null] = [...waiting.values()].reverse();
-  if (connection.failure?.message === newest?.message) return;
-  connection.failure = newest;
+/** Records why `source` waits, or with `null` that it waits no longer. */
+export function reportWaiting(source, failure) {
+  if (failure) waiting.set(source, failure);
+  else waiting.delete(source);
+  const newestFirst = [...waiting].reverse();
+  const newest = newestFirst[0]?.[1] ?? null;
+  const change = newestFirst.find(([{ isChange }]) => isChange)?.[1] ?? null;
+  const isSame = (a, b) => a?.message === b?.message;
+  if (isSame(connection.failure, newest) && isSame(connection.change, change)) return;
+  Object.assign(connection, { failure: newest, change });
   connection.dispatchEvent(new Event('change'));
 }
 
@@ -64,7 +72,7 @@ let sequence = 0;
 export const requestId = () => `${client}-${(sequence += 1)}`;
 
 /** Waits, but not longer than until the signal ends the call. */
-export function pause(milliseconds, signal) {
+function pause(milliseconds, signal) {
   return new Promise((resolve, reject) => {
     const end = () => {
       clearTimeout(timer);
@@ -81,7 +89,8 @@ export function pause(milliseconds, signal) {
 function failureOf(status, answer, token) {
   if (status === 404 && !answer) {
     const where = 'Open the console at an address for clients to see everything.';
-    return new Failure('refused', `This address shows only the state of the cluster. ${where}`);
+    const limit = 'This address shows only the state of the cluster.';
+    return new Failure('refused', `${limit} ${where}`, { isOfMetrics: true });
   }
   const message = (answer?.message ?? `The node answered with the HTTP status ${status}.`).replace(
     /^etcdserver: /,
@@ -94,20 +103,22 @@ function failureOf(status, answer, token) {
   if (code === DENIED && !token && CLOSED.test(message)) return new Failure('login', message);
   if (code === DENIED) return new Failure('denied', message);
   if (code === UNAVAILABLE || code === DEADLINE || (!answer && status >= 502)) {
-    return new Failure('waiting', `The node answers, but cannot serve the store: ${message}.`);
+    const why = `The node answers, but cannot serve the store: ${message}.`;
+    return new Failure('waiting', why, { isOfStore: true });
   }
-  return new Failure('refused', message, [undefined, UNKNOWN, EXISTS, INTERNAL].includes(code));
+  const isUncertain = [undefined, UNKNOWN, EXISTS, INTERNAL].includes(code);
+  return new Failure('refused', message, { isUncertain });
 }
 
 async function attempt(method, body, store, { id, signal, asAdministrator } = {}) {
-  const headers = { 'Content-Type': 'application/json' };
+  const headers = { ...session.HEADERS };
   if (store) headers['conclave-store'] = store;
   if (asAdministrator || session.administered.has(store)) headers['conclave-administrator'] = true;
   if (session.secret()) headers['console-secret'] = session.secret();
   const token = session.token(asAdministrator ? 'default' : store);
   if (token) headers.Authorization = token;
   if (id) headers['conclave-request-id'] = id;
-  const limits = [AbortSignal.timeout(PATIENCE_MS), signal].filter(Boolean);
+  const limits = [AbortSignal.timeout(session.PATIENCE_MS), signal].filter(Boolean);
   let response;
   let text;
   try {
@@ -132,6 +143,7 @@ async function attempt(method, body, store, { id, signal, asAdministrator } = {}
   } catch {
     // A proxy in front of the node can answer with a page instead of JSON.
   }
+  signal?.throwIfAborted();
   if (!response.ok || !answer) throw failureOf(response.status, answer, token);
   return answer;
 }
@@ -167,35 +179,46 @@ async function lacksAdministrator(store) {
  * `store` is the name of the store. `id` is the request id of a write. `signal` ends the call when
  * its view closes. A call also ends when its user leaves, so it never continues as another user.
  *
- * Some changes have no request id. For them, `find()` looks whether an attempt without an answer
- * has had its effect. If it returns something, this is the answer, and the call is not repeated.
+ * Some changes have no request id, and say `isChange` instead. If a repetition would do harm,
+ * `find()` looks whether an attempt without an answer has had its effect. If it returns something,
+ * this is the answer, and the call is not repeated.
+ *
+ * `fromOutside(failure)` can give the answer if the store itself does not. The page then asks for
+ * no login, or accepts the login of a viewer too. With `isQuiet`, the call never asks for a login.
  */
-export async function call(method, body, { store = 'default', id, signal: given, find } = {}) {
-  const signal = AbortSignal.any([session.visit(), given].filter(Boolean));
-  const attempts = {};
+export async function call(method, body, options = {}) {
+  const { store = 'default', id, find, fromOutside, isQuiet, isChange = Boolean(id) } = options;
+  const signal = AbortSignal.any([session.visit(), options.signal].filter(Boolean));
+  const source = { isChange };
   let isUncertain = false;
+  let failingSince = null;
+  const needsLogin = async ({ kind }) =>
+    kind === 'login' || (kind === 'denied' && (await lacksAdministrator(store)));
   try {
     for (;;) {
       const sent = session.token(store);
+      const began = performance.now();
       try {
         return await attempt(method, body, store, { id, signal });
       } catch (failure) {
+        signal.throwIfAborted();
+        if (!sent && ['login', 'denied'].includes(failure.kind) && (await enter(store))) continue;
+        const hasExpired = Boolean(sent) && failure.kind === 'login';
+        const other = !hasExpired && (await fromOutside?.(failure));
+        if (other) return other;
         if (failure.kind === 'waiting') {
-          report(attempts, failure);
+          failingSince ??= began;
+          if (!isChange && performance.now() - failingSince > GRACE_MS) throw failure;
+          reportWaiting(source, failure);
           isUncertain = true;
           await pause(RETRY_MS, signal);
           const found = await find?.();
           if (found) return found;
-        } else if (!sent && ['login', 'denied'].includes(failure.kind) && (await enter(store))) {
-          signal.throwIfAborted();
-        } else if (
-          failure.kind === 'login' ||
-          (failure.kind === 'denied' && (await lacksAdministrator(store)))
-        ) {
+        } else if (!isQuiet && (await needsLogin(failure))) {
           signal.throwIfAborted();
           // The user can have logged in while this attempt was under way.
-          if (session.token(store) === sent) await session.renew(store, failure.message);
-          signal.throwIfAborted();
+          if (session.token(store) !== sent) continue;
+          await session.renew(store, failure.message, { admitsViewer: Boolean(fromOutside) });
         } else {
           throw failure;
         }
@@ -209,28 +232,6 @@ export async function call(method, body, { store = 'default', id, signal: given,
     if (found) return found;
     throw failure;
   } finally {
-    report(attempts, null);
-  }
-}
-
-/**
- * Runs `step` again and again while the page is visible, until the signal ends it. A hidden page
- * costs the node nothing.
- */
-export async function repeat(seconds, signal, step) {
-  try {
-    for (;;) {
-      if (document.hidden) {
-        await new Promise((resolve) => {
-          document.addEventListener('visibilitychange', resolve, { once: true, signal });
-          signal.addEventListener('abort', resolve, { once: true });
-        });
-      }
-      signal.throwIfAborted();
-      await step();
-      await pause(seconds * 1000, signal);
-    }
-  } catch (error) {
-    if (!signal.aborted) throw error;
+    reportWaiting(source, null);
   }
 }

@@ -62,7 +62,9 @@ export class Rows {
     const next = this.#awaited >= 0 ? this.#awaited : focused === undefined ? -1 : moved(focused);
     if (next >= from && this.#link(next)) {
       this.#awaited = -1;
-      this.#link(next).focus({ preventScroll: true });
+      // The user can have gone to another part of the page while the row was loaded.
+      const hasFocus = this.element.contains(document.activeElement);
+      if (hasFocus) this.#link(next).focus({ preventScroll: true });
     }
   }
 

@@ -75,13 +75,19 @@ function save(wanted, home, login) {
   announce(isOther || replacesTenant);
 }
 
+/** The headers of each call. A visitor does not count as a client that works in the store. */
+export const HEADERS = { 'Content-Type': 'application/json', 'conclave-visitor': 'true' };
+/** Maximum time for an answer. A busy cluster answers with an error before this time ends. */
+export const PATIENCE_MS = 15_000;
+
 /** Calls the gateway once. The answer of a failed call has a `message`. */
 async function post(method, store, body, headers) {
   try {
     const response = await fetch(`/v3/${method}`, {
       method: 'POST',
-      headers: { 'Content-Type': 'application/json', 'conclave-store': store, ...headers },
+      headers: { ...HEADERS, 'conclave-store': store, ...headers },
       body: JSON.stringify(body),
+      signal: AbortSignal.timeout(PATIENCE_MS),
     });
     return await response.json().catch(() => ({ message: `HTTP status ${response.status}` }));
   } catch {
@@ -94,10 +100,11 @@ const NO_PASSWORDS = [7, 9];
 const isWrong = (answer) => answer.message?.includes('invalid user ID or password');
 
 /**
- * Logs in as a user of the store, or else as an administrator of the cluster. Returns why the login
+ * Logs in as a user of the store, or else as an administrator of the cluster. With `admitsViewer`,
+ * each user of `default` who gets the report about the store is welcome too. Returns why the login
  * has failed, or `null`.
  */
-async function authenticate(store, login, password) {
+async function authenticate(store, login, password, admitsViewer) {
   const tryIn = (home) => post('auth/authenticate', home, { name: login, password });
   let answer = await tryIn(store);
   let home = store;
@@ -111,9 +118,13 @@ async function authenticate(store, login, password) {
   if (isWrong(answer)) return 'The name or the password is wrong.';
   if (!answer.token) return `The login failed: ${answer.message}`;
   if (home !== store) {
-    const caller = await post('console/caller', home, {}, { Authorization: answer.token });
+    const headers = { Authorization: answer.token };
+    const caller = await post('console/caller', home, {}, headers);
     if (caller.message) return `The login failed: ${caller.message}`;
-    if (!caller.is_root) return `${login} is no administrator, and no user of the store ${store}.`;
+    const isViewer = async () => !(await post('console/report', home, { store }, headers)).message;
+    if (!caller.is_root && !(admitsViewer && (await isViewer()))) {
+      return `${login} is no administrator, and no user of the store ${store}.`;
+    }
   }
   save(store, home, { user: login, token: answer.token });
   return null;
@@ -123,24 +134,35 @@ async function authenticate(store, login, password) {
 const dialogs = new Map();
 
 /**
- * Asks for a login, and returns when the user has logged in. Fails if the user closes the dialog.
+ * The stores whose dialog the user has cancelled. The other parts of the view must not ask again,
+ * until the user does something.
  */
-export function renew(wanted, reason) {
+const declined = new Set();
+addEventListener('click', () => declined.clear(), { capture: true });
+addEventListener('hashchange', () => declined.clear());
+logins.addEventListener('change', () => declined.clear());
+
+/**
+ * Asks for a login, and returns when the user has logged in. Fails if the dialog closes before.
+ */
+export async function renew(wanted, reason, { admitsViewer = false } = {}) {
   const store = owner(wanted);
+  if (declined.has(store)) throw new LoginRefused(store);
   if (!dialogs.has(store)) {
-    const done = ask(store, reason).finally(() => dialogs.delete(store));
+    const done = ask(store, reason, admitsViewer).finally(() => dialogs.delete(store));
     dialogs.set(store, done);
   }
   return dialogs.get(store);
 }
 
-function ask(store, reason) {
+function ask(store, reason, admitsViewer) {
   const before = user(store);
+  const others = admitsViewer ? 'an administrator or a viewer' : 'an administrator';
   const explanation = before
     ? `The login of ${before} has ended (${reason}). If ${before} logs in again, nothing is lost.`
     : store === 'default'
       ? 'The store default has users. Log in to see it.'
-      : 'Log in as a user of this store, or as an administrator of the cluster.';
+      : `Log in as a user of this store, or as ${others} of the cluster.`;
   const error = el('p', { class: 'error', role: 'alert' });
   const login = el('input', {
     name: 'user',
@@ -160,7 +182,13 @@ function ask(store, reason) {
     { class: 'login' },
     el('h2', null, `Log in to ${store}`),
     el('p', null, explanation),
-    el('p', null, 'If you have only a certificate, run ', el('code', null, 'conclave console'), '.'),
+    el(
+      'p',
+      null,
+      'If you have only a certificate, run ',
+      el('code', null, 'conclave console'),
+      '.',
+    ),
     el('label', null, 'User', login),
     el('label', null, 'Password', password),
     error,
@@ -171,30 +199,31 @@ function ask(store, reason) {
       el('button', { type: 'button', value: 'cancel' }, 'Cancel'),
     ),
   );
-  const dialog = el('dialog', { class: 'narrow' }, form);
+  const address = location.hash;
+  const { close, signal } = showModal(el('dialog', { class: 'narrow' }, form));
+  form.querySelector('[value=cancel]').addEventListener('click', close);
+  (before ? password : login).focus();
   return new Promise((resolve, reject) => {
+    let isLoggedIn = false;
     form.addEventListener('submit', async (event) => {
       event.preventDefault();
       submit.disabled = true;
-      const problem = await authenticate(store, login.value, password.value);
+      const problem = await authenticate(store, login.value, password.value, admitsViewer);
       submit.disabled = false;
       error.textContent = problem ?? '';
-      if (problem) return password.select();
-      resolve();
-      return dialog.close();
+      isLoggedIn = !problem;
+      return problem ? password.select() : close();
     });
-    form.querySelector('[value=cancel]').addEventListener('click', () => dialog.close());
-    dialog.addEventListener('close', () => {
-      // After a login, the promise is already resolved, and this call does nothing.
-      reject(new LoginRefused(store));
+    signal.addEventListener('abort', () => {
+      if (isLoggedIn) return resolve();
+      if (location.hash === address) declined.add(store);
+      return reject(new LoginRefused(store));
     });
-    showModal(dialog);
-    (before ? password : login).focus();
   });
 }
 
 /** The user closed the dialog without a login. */
-export class LoginRefused extends Error {
+class LoginRefused extends Error {
   constructor(store) {
     super(`The store ${store} needs a login.`);
     this.kind = 'login';

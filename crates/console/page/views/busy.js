@@ -2,8 +2,9 @@
 // cause the load.
 
 import { write } from '../parts/address.js';
+import { keepCurrent } from '../parts/current.js';
 import { el } from '../parts/dom.js';
-import { call, repeat } from '../parts/request.js';
+import { call } from '../parts/request.js';
 import { table } from '../parts/table.js';
 import { rate } from '../parts/units.js';
 import { report } from './report.js';
@@ -25,8 +26,9 @@ export function open({ main, address, store, signal }) {
     ],
   });
   own.grid.append(stores.element);
-  main.append(el('h1', null, `Store ${store}`), own.element);
-  return repeat(SECONDS, signal, async () => {
+  const trouble = el('div');
+  main.append(el('h1', null, `Store ${store}`), trouble, own.element);
+  keepCurrent({ store, signal, seconds: SECONDS, trouble, parts: [own.element] }, async () => {
     const asked = await own.refresh();
     stores.show((await call('console/busy', {}, { store: asked, signal })).stores ?? []);
   });

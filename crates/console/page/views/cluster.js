@@ -4,9 +4,9 @@
 import { write } from '../parts/address.js';
 import { fromBase64, show } from '../parts/bytes.js';
 import { copyButton } from '../parts/copy.js';
+import { keepCurrent } from '../parts/current.js';
 import { button, el } from '../parts/dom.js';
-import { problem } from '../parts/problem.js';
-import { call, now, repeat } from '../parts/request.js';
+import { call, now } from '../parts/request.js';
 import { table, tableText, update } from '../parts/table.js';
 import { byName, count, moment, size, some, span } from '../parts/units.js';
 import { addNode, changeMoves, drain, reducedWarning, resume } from './nodes.js';
@@ -79,10 +79,10 @@ function nodeTable(reload, mayChange) {
   });
 }
 
-/** A used amount as a part of its limit. From `warning` on, the part is a problem. */
-function part(used, all, warning) {
+/** A used amount as a part of its limit. The cluster decides whether this is a problem. */
+function part(used, all, isProblem) {
   const text = `${Math.round((100 * used) / all)} % of ${size(all)}`;
-  return used >= warning * all ? el('span', { class: 'warn' }, `▲ ${text}`) : text;
+  return isProblem ? el('span', { class: 'warn' }, `▲ ${text}`) : text;
 }
 
 /** A column with a figure that a silent node does not report. */
@@ -92,7 +92,8 @@ const figure = (title, field, format) => ({
   cell: (room) => (room[field] === undefined ? '–' : format(Number(room[field]), room)),
 });
 
-const roomTable = () =>
+/** `has(room, kind)` says whether a node has a problem of this kind. */
+const roomTable = (has) =>
   table({
     title: 'Room',
     empty: '',
@@ -101,11 +102,12 @@ const roomTable = () =>
       { title: 'Pool', cell: (room) => room.pool || 'default' },
       figure('Data', 'stores_bytes', size),
       figure('Disk', 'disk_used_bytes', (used, room) =>
-        part(used, used + Number(room.disk_free_bytes), 0.8),
+        part(used, used + Number(room.disk_free_bytes), has(room, 'disk')),
       ),
-      figure('Memory', 'memory_used_bytes', (used, { memory_limit_bytes: limit }) =>
-        limit ? part(used, Number(limit), 0.75) : size(used),
-      ),
+      figure('Memory', 'memory_used_bytes', (used, room) => {
+        const limit = Number(room.memory_limit_bytes ?? 0);
+        return limit ? part(used, limit, has(room, 'memory')) : size(used);
+      }),
       figure('Load', 'load', (load) => load.toFixed(2)),
     ],
   });
@@ -129,7 +131,7 @@ function picture(nodes, stores) {
       el(
         'th',
         { scope: 'row' },
-        el('a', { class: 'key', href: write({ view: 'keys', store: store.name }) }, store.name),
+        el('a', { class: 'key', href: write({ view: 'busy', store: store.name }) }, store.name),
         store.state && store.state !== 'active' && el('small', null, ` ${store.state}`),
       ),
       nodes.map((node) => {
@@ -210,33 +212,18 @@ const backups = () =>
     ],
   });
 
-/**
- * Returns a function that runs `load`, and shows a failure inside the panel. So the other panels
- * keep working.
- */
-function loader(panel, signal, load) {
-  const trouble = el('div');
-  panel.querySelector('header').after(trouble);
-  const run = async () => {
-    try {
-      await load();
-      trouble.replaceChildren();
-    } catch (failure) {
-      // Without a login, no panel works.
-      if (signal.aborted || failure.kind === 'login') throw failure;
-      update(trouble, problem(failure, 'default', run));
-    }
-  };
-  return run;
-}
+/** The elements of a panel that show its answer. */
+const contentOf = (panel) => panel.querySelectorAll(':scope > :not(header), header button');
 
 export function open({ main, signal }) {
   let pages = 1;
   let isStopped = false;
   let isRoot = false;
-  const known = { nodes: null, members: [], stores: null };
+  const known = { nodes: null, members: [], problems: [], stores: null };
   const reload = () => Promise.all([loadNodes(), loadStores()]);
-  const room = roomTable();
+  const room = roomTable(({ id }, wanted) =>
+    known.problems.some(({ kind, member_id: member }) => kind === wanted && member === id),
+  );
   const nodes = nodeTable(reload, () => isRoot);
   const down = el('p', { class: 'notice bad', role: 'status', hidden: true });
   const moves = el('p', { role: 'status' });
@@ -287,7 +274,28 @@ export function open({ main, signal }) {
         : el('p', { class: 'empty' }, 'The cluster has only the store default.'),
     );
   };
-  const loadNodes = loader(nodes.element, signal, async () => {
+  /** Each panel waits and fails alone, so the other panels keep working. */
+  const follow = (panel, { parts = contentOf(panel), forget }, load) => {
+    const trouble = el('div');
+    panel.querySelector('header').after(trouble);
+    return keepCurrent(
+      { store: 'default', signal, seconds: SECONDS, trouble, parts, forget },
+      load,
+    );
+  };
+  const forgetNodes = () => {
+    known.nodes = null;
+    isRoot = false;
+    draw();
+  };
+  const forgetMembers = () => {
+    known.members = [];
+    known.problems = [];
+    draw();
+  };
+  // Without the list of nodes, the table still shows the states of the members.
+  const ofNodes = { parts: [actions, moves], forget: forgetNodes };
+  const loadNodes = follow(nodes.element, ofNodes, async () => {
     const listed = await call('nodes/list', {}, { signal });
     // The user can have changed, because each call can ask for a login.
     isRoot = Boolean((await call('console/caller', {}, { signal })).is_root);
@@ -305,11 +313,11 @@ export function open({ main, signal }) {
     known.nodes = byName(listed.nodes);
     draw();
   });
-  const loadRoom = loader(room.element, signal, async () => {
+  follow(room.element, {}, async () => {
     const { list, rooms = [] } = await call('room/survey', {}, { signal });
     room.show(byName(rooms.map((figures, at) => ({ ...figures, name: list.nodes[at].name }))));
   });
-  const loadStores = loader(placement, signal, async () => {
+  const loadStores = follow(placement, {}, async () => {
     let [stores, page, total] = [[], '', 0];
     for (let number = 0; number < pages && (number === 0 || page); number += 1) {
       const answer = await call('console/placement', { page }, { signal });
@@ -321,24 +329,18 @@ export function open({ main, signal }) {
     known.stores = stores;
     draw();
   });
-  const loadPrepared = loader(prepared.element, signal, async () => {
+  follow(prepared.element, {}, async () => {
     const answer = await call('transactions/list', {}, { signal });
     prepared.show(answer.parts ?? []);
     const names = answer.silent_members ?? [];
     silent.hidden = !names.length;
     update(silent, `▲ No answer from ${names.join(', ')}. The stores that they lead are missing.`);
   });
-  const loadBackups = loader(saved.element, signal, async () => {
-    known.members = byName((await call('console/now', {}, { signal })).members);
+  follow(saved.element, { forget: forgetMembers }, async () => {
+    const { members, problems = [] } = await call('console/now', {}, { signal });
+    known.members = byName(members);
+    known.problems = problems;
     saved.show(known.members.filter((member) => member.state?.backups));
     draw();
   });
-  // A call that waits for a leader delays only its own panel. If one panel ends the view, the other
-  // panels stop too.
-  const ended = new AbortController();
-  const running = AbortSignal.any([signal, ended.signal]);
-  const panels = [loadNodes, loadRoom, loadStores, loadPrepared, loadBackups];
-  return Promise.all(panels.map((load) => repeat(SECONDS, running, load))).finally(() =>
-    ended.abort(),
-  );
 }

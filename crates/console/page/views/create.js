@@ -6,7 +6,7 @@ import { el } from '../parts/dom.js';
 import { editor } from './editor.js';
 import { propose } from './write.js';
 
-export function createKey({ address, store }) {
+export function createKey({ address, store, signal }) {
   const { edit, ...plain } = address;
   const input = el('input', {
     spellcheck: 'false',
@@ -19,7 +19,7 @@ export function createKey({ address, store }) {
     input.setCustomValidity(key ? '' : 'Enter the name of the key.');
     if (!input.reportValidity()) return false;
     const seen = { revision: '0', value: null };
-    if ((await propose({ store, key, seen, next })) !== 'written') return false;
+    if ((await propose({ store, key, seen, next, signal })) !== 'written') return false;
     created = key;
     return true;
   };
@@ -41,7 +41,7 @@ export function createKey({ address, store }) {
       { class: 'hint' },
       'Write \\n for a new line, \\\\ for a backslash and \\xff for the byte ff.',
     ),
-    editor({ name: `${store} `, value: '', review, cancel }),
+    editor({ name: `${store} `, value: '', keyField: input, review, cancel }),
   );
   return { element };
 }

@@ -58,9 +58,10 @@ export const canEdit = (bytes) => codec(bytes) !== null;
 
 /**
  * An editor for a value. `name` identifies the draft. `review(bytes)` shows the change, and returns
- * whether it was written. `cancel` closes the editor.
+ * whether it was written. `cancel` closes the editor. `keyField` has the name of a new key, which
+ * belongs to the draft too.
  */
-export function editor({ name, value, review, cancel }) {
+export function editor({ name, value, keyField, review, cancel }) {
   const { name: kind, write, read } = codec(value);
   const original = write(value);
   const isLarge = original.length > 100_000;
@@ -74,6 +75,7 @@ export function editor({ name, value, review, cancel }) {
   const saved = drafts.get(name);
   const base = saved?.base ?? original;
   area.value = saved?.text ?? original;
+  if (saved && keyField) keyField.value = saved.key;
   const status = el('p', { role: 'status' });
   const isJson = () => /^\s*[{[]/.test(area.value);
   const format = button('Format JSON', () => {
@@ -82,9 +84,10 @@ export function editor({ name, value, review, cancel }) {
     check();
   });
   const keep = () => {
-    if (area.value === original) drafts.delete(name);
-    else drafts.set(name, { text: area.value, base });
+    if (area.value === original && keyField?.value === keyField?.defaultValue) drafts.delete(name);
+    else drafts.set(name, { text: area.value, base, key: keyField?.value });
   };
+  keyField?.addEventListener('input', keep);
   const check = () => {
     const bytes = read(area.value);
     const mistake = isJson() ? json.mistake(area.value) : null;

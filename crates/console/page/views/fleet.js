@@ -1,11 +1,13 @@
 // The view "Stores": the health and the usage of all stores.
 
 import { write } from '../parts/address.js';
+import { findEndpoints } from '../parts/commands.js';
+import { keepCurrent } from '../parts/current.js';
 import { button, el } from '../parts/dom.js';
-import { call, readOnce, repeat } from '../parts/request.js';
+import { call, readOnce } from '../parts/request.js';
 import { table, update } from '../parts/table.js';
 import { count, micros, rate, size, some, span } from '../parts/units.js';
-import { fill, problemCard } from './now.js';
+import { fill, noVerdict, problemCard, verdict, withNotes } from './now.js';
 
 const SECONDS = 3;
 /** The page shows this many rows and problems until the user asks for all. */
@@ -104,25 +106,14 @@ function headline({ problems = [], stores = [], unknown_count: unknown }) {
     if (stores.length < 2 || value(first) < 1e-3) return null;
     return [` Most ${sort}: `, COLUMNS.name.cell(first), '.'];
   };
-  return el(
-    'div',
-    { class: `headline ${colour}` },
-    el('span', { class: 'symbol', 'aria-hidden': 'true' }, symbol),
-    el(
-      'div',
-      null,
-      el('h1', null, problems.length ? some(problems.length, 'problem') : 'All is well'),
-      el(
-        'p',
-        null,
-        some(stores.length, 'store'),
-        ill > 0 && `, ${count(ill)} with a problem`,
-        unknown > 0 && `, ${count(unknown)} without a report`,
-        '.',
-        ['work', 'memory', 'waiting'].map(most),
-      ),
-    ),
-  );
+  const title = problems.length ? some(problems.length, 'problem') : 'All is well';
+  return verdict(colour, symbol, title, [
+    some(stores.length, 'store'),
+    ill > 0 && `, ${count(ill)} with a problem`,
+    unknown > 0 && `, ${count(unknown)} without a report`,
+    '.',
+    ['work', 'memory', 'waiting'].map(most),
+  ]);
 }
 
 function card({ stores = [], store_count: all = 0, cause, ...problem }) {
@@ -144,7 +135,7 @@ async function source(store) {
   return own.stores?.[0].name ?? store;
 }
 
-export async function open({ main, address, store, signal }) {
+export function open({ main, address, store, signal }) {
   let fleet = null;
   let [rowsMax, problemsMax] = [ROWS, PROBLEMS];
   const view = { ...address };
@@ -180,7 +171,8 @@ export async function open({ main, address, store, signal }) {
   );
   stores.element.classList.add('fleet');
   const controls = el('div', { class: 'search' }, search, order);
-  main.append(summary, problems, allProblems, controls, stores.element, allRows);
+  const trouble = el('div');
+  main.append(summary, trouble, problems, allProblems, controls, stores.element, allRows);
 
   function show() {
     if (!fleet) return;
@@ -189,7 +181,7 @@ export async function open({ main, address, store, signal }) {
     const rows = sorted((fleet.stores ?? []).filter(matches), sort());
     if (view.reverse) rows.reverse();
     const found = new Set(rows.map(({ name }) => name));
-    const cards = (fleet.problems ?? []).filter(
+    const cards = withNotes(fleet).filter(
       (problem) => !text || !problem.stores || problem.stores.some((name) => found.has(name)),
     );
     update(summary, headline(fleet));
@@ -199,7 +191,7 @@ export async function open({ main, address, store, signal }) {
     allRows.hidden = rows.length <= rowsMax;
     update(allRows, `Show all ${some(rows.length, 'store')}`);
     allProblems.hidden = cards.length <= problemsMax;
-    update(allProblems, `Show all ${some(cards.length, 'problem')}`);
+    update(allProblems, `Show all ${count(cards.length)}`);
     order.value = sort();
     for (const { name, heading, value } of columns) {
       const direction = Boolean(value) === Boolean(view.reverse) ? 'ascending' : 'descending';
@@ -207,13 +199,21 @@ export async function open({ main, address, store, signal }) {
     }
   }
 
-  const asked = await source(store);
-  signal.throwIfAborted();
-  if (asked !== 'default' && asked !== store) {
-    return location.replace(write({ ...view, store: asked }));
-  }
-  return repeat(SECONDS, signal, async () => {
+  let asked = null;
+  const forget = () => {
+    fleet = null;
+    asked = null;
+    update(summary, noVerdict());
+  };
+  const parts = [problems, allProblems, stores.element, allRows];
+  keepCurrent({ store, signal, seconds: SECONDS, trouble, parts, forget }, async () => {
+    asked ??= await source(store);
+    signal.throwIfAborted();
+    if (asked !== 'default' && asked !== store) {
+      return location.replace(write({ ...view, store: asked }));
+    }
     fleet = await call('console/fleet', {}, { store: asked, signal });
-    show();
+    await findEndpoints();
+    return show();
   });
 }

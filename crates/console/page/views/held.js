@@ -2,8 +2,10 @@
 
 import { write } from '../parts/address.js';
 import { fromBase64, prefixEnd, show } from '../parts/bytes.js';
+import { keepCurrent } from '../parts/current.js';
 import { button, el } from '../parts/dom.js';
-import { call, now, repeat } from '../parts/request.js';
+import { wayToStart } from '../parts/problem.js';
+import { call, now } from '../parts/request.js';
 import { table, update } from '../parts/table.js';
 import { count, leaseId, moment, some, span } from '../parts/units.js';
 
@@ -214,15 +216,17 @@ export function open({ main, address, store, signal }) {
   };
   const more = button('Show more', () => {
     pages += 1;
-    return load();
+    return refresh();
   });
   more.hidden = true;
+  const trouble = el('div');
+  const parts = [status, rows.element, more];
   main.append(
     el('h1', null, 'Who holds what'),
     el('nav', { class: 'tabs', 'aria-label': 'Kind' }, tabs),
-    status,
-    rows.element,
-    more,
+    trouble,
+    ...parts,
   );
-  return repeat(SECONDS, signal, load);
+  const way = wayToStart(address);
+  const refresh = keepCurrent({ store, signal, seconds: SECONDS, trouble, parts, way }, load);
 }

@@ -53,7 +53,7 @@ function entry(address, change, isNewest, isChosen) {
         'span',
         null,
         change.deleted ? '✕ deleted' : size(change.value_bytes),
-        isNewest && !change.deleted && ', current',
+        isNewest && !change.deleted && el('span', { class: 'current' }, ', current'),
       ),
       when(change),
     ),

@@ -5,10 +5,11 @@
 
 import { fromBase64, prefixEnd, show, toBase64 } from '../parts/bytes.js';
 import { copyButton, rowsText } from '../parts/copy.js';
+import { keepCurrent } from '../parts/current.js';
 import { el } from '../parts/dom.js';
-import { problem } from '../parts/problem.js';
-import { call, repeat } from '../parts/request.js';
+import { call } from '../parts/request.js';
 import { Rows } from '../parts/rows.js';
+import { update } from '../parts/table.js';
 import { size, some } from '../parts/units.js';
 import { permitted } from './permitted.js';
 
@@ -45,7 +46,9 @@ export function keyList({ store, prefix, separator, signal, link, isChosen }) {
   let found = [];
   let page = '';
   let isComplete = false;
-  let loading = null;
+  let hasFailed = false;
+  /** The number of rows that the list should load. */
+  let needed = AHEAD;
   let passed = 0;
   let total = 0;
   /** The revision at which the list was opened. */
@@ -53,6 +56,7 @@ export function keyList({ store, prefix, separator, signal, link, isChosen }) {
   let restsUntil = 0;
   const summary = el('p', { class: 'count', role: 'status' });
   const trouble = el('div');
+  const alternatives = el('div');
 
   const row = (index) => {
     const item = found[index];
@@ -74,15 +78,16 @@ export function keyList({ store, prefix, separator, signal, link, isChosen }) {
     label: 'Keys',
     row,
     wanted: (last) => {
-      if (last + AHEAD > found.length) load(last + AHEAD);
+      needed = last + AHEAD;
+      if (lacksRows() && !hasFailed) refresh();
     },
   });
 
   /**
    * The number of rows, as far as it is known. Keys in folders that are not loaded yet count too.
    */
-  const expected = () =>
-    isComplete ? found.length : Math.max(found.length + 1, found.length + total - passed);
+  const expected = () => found.length + (isComplete || hasFailed ? 0 : Math.max(1, total - passed));
+  const lacksRows = () => !isComplete && found.length < needed;
 
   const describe = () => {
     const folders = found.filter((item) => item.keys).length;
@@ -157,48 +162,36 @@ export function keyList({ store, prefix, separator, signal, link, isChosen }) {
     };
     total = Number((await call('kv/range', range, { store, signal })).count ?? 0);
   };
-  /** Runs one job at a time, because each changes the rows. */
-  const run = (job) => {
-    const showFailure = async (failure) => {
-      if (signal.aborted) return;
-      isComplete = true;
-      rows.show(found.length);
-      trouble.replaceChildren(problem(failure, store, reload));
-      if (failure.kind === 'denied') trouble.append(await permitted(store, signal, link));
-    };
-    loading ??= job()
-      .then(describe, showFailure)
-      .finally(() => {
-        loading = null;
-        // The user may have scrolled on in the meantime.
-        if (!isComplete) rows.refresh();
-      });
-    return loading;
-  };
-  const load = (needed) => {
-    if (isComplete) return;
-    run(async () => {
+  const load = async () => {
+    if (lacksRows()) {
       if (!found.length) await countKeys();
-      while (!isComplete && found.length < needed) await loadPage();
-    });
-  };
-  const update = () => {
-    if (trouble.hasChildNodes() || performance.now() < restsUntil) return null;
-    return run(async () => {
+      while (lacksRows()) await loadPage();
+    } else if (hasFailed || performance.now() >= restsUntil) {
       const began = performance.now();
       await countKeys();
       await readAgain();
       restsUntil = performance.now() + Math.min(REST * (performance.now() - began), REST_MS_MAX);
-    });
+    }
+    if (hasFailed) {
+      hasFailed = false;
+      update(alternatives, null);
+      rows.show(expected(), found.length);
+    }
+    describe();
   };
-  const reload = () => {
-    [found, page, isComplete, passed] = [[], '', false, 0];
-    trouble.replaceChildren();
-    load(AHEAD);
-    return loading;
+  /** The rows stay while the store is only out of reach. After a refusal, the list begins anew. */
+  const forget = async ({ kind }) => {
+    hasFailed = true;
+    summary.textContent = '';
+    if (kind !== 'waiting') {
+      [found, page, isComplete, passed, opened] = [[], '', false, 0, undefined];
+    }
+    rows.show(found.length, found.length);
+    if (kind !== 'denied') return;
+    const links = await permitted(store, signal, link).catch(() => null);
+    if (hasFailed) update(alternatives, links);
   };
-  reload();
-  repeat(SECONDS, signal, update);
+  const refresh = keepCurrent({ store, signal, seconds: SECONDS, trouble, forget }, load);
 
   /** The loaded rows as text, with a tab between the cells. */
   const text = () => {
@@ -209,9 +202,9 @@ export function keyList({ store, prefix, separator, signal, link, isChosen }) {
   const header = el('header', null, summary, copyButton('Copy as text', text));
 
   return {
-    element: el('div', { class: 'list' }, header, trouble, rows.element),
+    element: el('div', { class: 'list' }, header, trouble, alternatives, rows.element),
     /** Shows the present state of the visible rows. */
-    update,
+    update: refresh,
     /** Moves the focus to the first row. */
     focus: () => rows.focus(0),
     /** Marks the chosen key again. */

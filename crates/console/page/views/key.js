@@ -3,8 +3,10 @@
 import { write } from '../parts/address.js';
 import { fromBase64, show, toBase64, toText } from '../parts/bytes.js';
 import { copyButton } from '../parts/copy.js';
+import { keepCurrent } from '../parts/current.js';
 import { button, el } from '../parts/dom.js';
-import { call, repeat } from '../parts/request.js';
+import { call } from '../parts/request.js';
+import { update } from '../parts/table.js';
 import { longText } from '../parts/text.js';
 import { leaseId, size } from '../parts/units.js';
 import { FORMATS, encryption, formats, isObject } from '../parts/value.js';
@@ -48,8 +50,9 @@ function notice({ address, plain, newest, kv, value, isOld, history, change }) {
   const state = newest
     ? `The current revision is ${newest.mod_revision}.`
     : 'The key has been deleted since then.';
+  const old = `▲ This is an old value, from revision ${kv.mod_revision}. `;
   return warn(
-    el('p', null, `▲ This is an old value, from revision ${kv.mod_revision}. ${state}`),
+    el('p', null, old, el('span', { class: 'current' }, state)),
     el(
       'div',
       { class: 'actions' },
@@ -131,27 +134,38 @@ async function content(shown) {
 /**
  * Looks regularly whether the key has changed. Each look sees every earlier write, also those that
  * this node had not applied when the page read the value.
+ *
+ * The `article` calls a revision current only while the last look has confirmed this.
  */
-function follow({ address, store, signal, newest, reload }) {
+function follow({ address, store, signal, newest, reload }, article) {
+  const trouble = el('div');
   const place = el('div', { role: 'status' });
-  const showChange = (current) => {
+  const change = (current) => {
     const text = current
       ? `▲ This key has changed. Its revision is now ${current.mod_revision}.`
       : '▲ This key has been deleted in the meantime.';
     const refresh = !address.edit && button('Show the current state', reload);
-    place.replaceChildren(el('div', { class: 'notice warn' }, el('p', null, text), refresh));
+    return el('div', { class: 'notice warn' }, el('p', null, text), refresh);
   };
-  let isFirst = true;
-  repeat(SECONDS, signal, async () => {
+  let isConfirmed = false;
+  /** A store that has taken this one's place can have the same revision with another value. */
+  let timeline;
+  const forget = () => {
+    isConfirmed = false;
+    article.classList.add('unconfirmed');
+    update(place, el('p', { class: 'warn' }, '▲ The key can have changed since the page read it.'));
+  };
+  keepCurrent({ store, signal, seconds: SECONDS, trouble, forget }, async () => {
     const request = { key: toBase64(address.key), keys_only: true };
-    const current = (await call('kv/range', request, { store, signal })).kvs?.[0];
-    if (current?.mod_revision !== newest?.mod_revision) {
-      if (isFirst && !address.edit) reload();
-      else showChange(current);
-    }
-    isFirst = false;
+    const { header, kvs: [current] = [] } = await call('kv/range', request, { store, signal });
+    timeline ??= header.cluster_id;
+    const isSame = current?.mod_revision === newest?.mod_revision && header.cluster_id === timeline;
+    if (!isSame && !isConfirmed && !address.edit) reload();
+    isConfirmed = true;
+    article.classList.toggle('unconfirmed', !isSame);
+    update(place, isSame ? null : change(current));
   });
-  return place;
+  return [trouble, place];
 }
 
 function heading({ address, plain }) {
@@ -176,7 +190,7 @@ export async function openKey({ address, store, signal, reload }) {
   ]);
   const { compacted } = history;
   const kv = revision ? await readKey({ store, key, revision, compacted, signal }) : newest;
-  const proposal = (next) => propose({ store, key, seen: stateOf(newest), next });
+  const proposal = (next) => propose({ store, key, seen: stateOf(newest), next, signal });
   const shown = {
     address,
     /** The address of the current value in its usual format. */
@@ -200,7 +214,6 @@ export async function openKey({ address, store, signal, reload }) {
     'article',
     null,
     heading(shown),
-    follow(shown),
     notice(shown),
     kv && facts(shown),
     el(
@@ -210,5 +223,6 @@ export async function openKey({ address, store, signal, reload }) {
       history.changes.length > 0 && historyList(shown),
     ),
   );
+  element.firstChild.after(...follow(shown, element));
   return { element };
 }

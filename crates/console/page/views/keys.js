@@ -2,9 +2,9 @@
 
 import { write } from '../parts/address.js';
 import { parse, show } from '../parts/bytes.js';
+import { keepCurrent } from '../parts/current.js';
 import { el } from '../parts/dom.js';
 import { replace } from '../parts/focus.js';
-import { problem } from '../parts/problem.js';
 import { createKey } from './create.js';
 import { openKey } from './key.js';
 import { keyList } from './key-list.js';
@@ -25,16 +25,12 @@ function path(prefix, link) {
   return links;
 }
 
-export async function open({ main, address: first, store, signal }) {
+export function open({ main, address: first, store, signal }) {
   let address = first;
   let list;
   let listed;
   let closing = new AbortController();
   let listing = new AbortController();
-  signal.addEventListener('abort', () => {
-    closing.abort();
-    listing.abort();
-  });
   const prefixOf = ({ prefix, key }) => prefix ?? (key ? parent(key) : '');
   const link = (changes) =>
     write({ view: 'keys', store: address.store, flat: address.flat, ...changes });
@@ -47,6 +43,7 @@ export async function open({ main, address: first, store, signal }) {
     'aria-label': 'Prefix',
   });
   let typing;
+  signal.addEventListener('abort', () => clearTimeout(typing));
   input.addEventListener('input', () => {
     clearTimeout(typing);
     // Replace the address, so that the button "Back" does not stop at every letter.
@@ -98,11 +95,14 @@ export async function open({ main, address: first, store, signal }) {
       store,
       prefix,
       separator: address.flat ? '' : SEPARATOR,
-      signal: listing.signal,
+      signal: AbortSignal.any([signal, listing.signal]),
       link: ({ key, keys }) => (keys ? link({ prefix: key }) : link({ prefix, key })),
       isChosen: ({ key, keys }) => !keys && key === address.key,
     });
+    // After Enter on a folder, the arrow keys go on in the folder.
+    const hadFocus = place.contains(document.activeElement);
     replace(place, list.element);
+    if (hadFocus) list.focus();
     if (document.activeElement !== input) input.value = show(prefix);
     replace(crumbs, ...path(prefix, link));
     create.href = link({ prefix, edit: '1' });
@@ -110,36 +110,37 @@ export async function open({ main, address: first, store, signal }) {
     return undefined;
   };
 
-  const showPane = async () => {
+  const readPane = async (current) => {
+    const common = { store, signal: current };
+    if (address.key) {
+      const whole = { ...address, prefix: prefixOf(address) };
+      return (await openKey({ ...common, address: whole, reload: showPane })).element;
+    }
+    if (address.edit) return createKey({ ...common, address }).element;
+    return el('p', { class: 'empty' }, 'Choose a key to see its value and its history.');
+  };
+  const showPane = () => {
     closing.abort();
     closing = new AbortController();
-    const current = closing.signal;
+    const current = AbortSignal.any([signal, closing.signal]);
     view.classList.toggle('open', Boolean(address.key || address.edit));
     pane.ariaBusy = 'true';
-    let shown = {
-      element: el('p', { class: 'empty' }, 'Choose a key to see its value and its history.'),
+    const put = (element) => {
+      pane.ariaBusy = null;
+      if (pane.firstChild !== element) replace(pane, element);
     };
-    try {
-      if (address.key)
-        shown = await openKey({
-          address: { ...address, prefix: prefixOf(address) },
-          store,
-          signal: current,
-          reload: showPane,
-        });
-      else if (address.edit) shown = createKey({ address, store });
-    } catch (failure) {
-      if (current.aborted) return;
-      const href = link({ prefix: address.prefix, key: address.key });
-      const isPast = address.revision || address.against;
-      const way = isPast && { label: 'Show the current state', href };
-      shown = { element: problem(failure, store, showPane, way) };
-    }
-    if (current.aborted) return;
-    pane.ariaBusy = null;
-    replace(pane, shown.element);
-    // The user may have just created or deleted the key.
-    list.update();
+    const href = link({ prefix: address.prefix, key: address.key });
+    const way = (address.revision || address.against) && { label: 'Show the current state', href };
+    const trouble = el('div');
+    const forget = () => put(trouble);
+    const refresh = keepCurrent({ store, signal: current, trouble, way, forget }, async () => {
+      const element = await readPane(current);
+      current.throwIfAborted();
+      put(element);
+      // The user may have just created or deleted the key.
+      list.update();
+    });
+    return refresh();
   };
 
   /** Shows another address of the same store. */

@@ -1,30 +1,42 @@
 // Changes which nodes have the replicas of the stores. Each change has a preview.
 
+import { findEndpoints, quoted } from '../parts/commands.js';
+import { keepCurrent } from '../parts/current.js';
 import { openDialog } from '../parts/dialog.js';
 import { button, el } from '../parts/dom.js';
 import { call } from '../parts/request.js';
 import { secret } from '../parts/session.js';
 import { table } from '../parts/table.js';
 import { byName, count, some } from '../parts/units.js';
+import { dangers } from './dangers.js';
 
-/** Opens a dialog whose button runs `action`, and waits until the dialog is closed. */
-async function ask(title, label, content, action) {
-  const dialog = openDialog(title);
+/**
+ * Fills a dialog, and waits until it is closed. `preview()` returns the elements that show what
+ * would happen. Only then does the button appear that runs `action`.
+ */
+async function ask(dialog, { label, content, preview }, action) {
   const submit = button(
     label,
     async () => {
       dialog.say('');
       try {
-        await action(dialog, submit);
+        await action(submit);
       } catch (failure) {
         if (!dialog.signal.aborted) dialog.say(failure.message);
       }
     },
-    { class: 'primary' },
+    { class: 'primary', hidden: true },
   );
-  dialog.body.append(...content);
+  const trouble = el('div');
+  const place = el('div', { class: 'body' }, el('p', null, 'Asking the members …'));
+  dialog.body.append(...content, trouble, place);
   dialog.actions.prepend(submit);
   dialog.body.querySelector('input')?.focus();
+  keepCurrent({ store: 'default', signal: dialog.signal, trouble, parts: [place] }, async () => {
+    await findEndpoints();
+    place.replaceChildren(...(await preview()));
+    submit.hidden = false;
+  });
   await dialog.closed;
 }
 
@@ -49,14 +61,25 @@ export const reducedWarning = ({ reduced_stores: stores }) =>
     ? `▲ Too few nodes remain, so the replicas of ${some(stores, 'store')} stay on draining nodes.`
     : '';
 
-async function setDraining(node, draining, title, explanation) {
+function setDraining(node, draining, title, explanation) {
+  const dialog = openDialog(title);
+  const { signal } = dialog;
   const request = { node: BigInt(node.id).toString(16), draining };
-  const preview = await call('nodes/preview', request);
-  const content = [el('p', null, explanation), previewTable(preview.nodes)];
-  if (preview.reduced_stores) content.push(el('p', { class: 'warn' }, reducedWarning(preview)));
-  await ask(title, draining ? 'Drain' : 'Use again', content, async (dialog) => {
-    await call('nodes/set', request, { signal: dialog.signal });
-    dialog.close();
+  const harm = draining ? dangers({ plan: 'drain', nodes: [request.node] }, signal) : null;
+  const preview = async () => {
+    const [after] = await Promise.all([call('nodes/preview', request, { signal }), harm?.check()]);
+    const warning = after.reduced_stores && el('p', { class: 'warn' }, reducedWarning(after));
+    return [previewTable(after.nodes), warning, harm?.element].filter(Boolean);
+  };
+  const label = draining ? 'Drain' : 'Use again';
+  return ask(dialog, { label, content: [el('p', null, explanation)], preview }, async () => {
+    // The cluster can have changed since the preview.
+    const harmed = (await harm?.check()) ?? [];
+    if (harmed.length) {
+      return dialog.say(`Nothing was changed, because this would harm ${harmed.join(', ')}.`);
+    }
+    await call('nodes/set', request, { signal, isChange: true });
+    return dialog.close();
   });
 }
 
@@ -83,14 +106,13 @@ export const changeMoves = (stopped) => call('nodes/moves', { stopped });
 
 /** The command that starts a new member. */
 function startCommand(name, url, { member, members }) {
-  const others = members.flatMap(({ ID: id, name: known, peerURLs: urls }) =>
-    (urls ?? []).map((peer) => `${id === member.ID ? name : known}=${peer}`),
-  );
+  const nameOf = (each) => (each.ID === member.ID ? name : each.name);
+  const all = members.flatMap((each) => each.peerURLs.map((peer) => `${nameOf(each)}=${peer}`));
   return [
-    `conclave --name=${name}`,
-    `--listen-peer-urls=${url}`,
-    `--initial-advertise-peer-urls=${url}`,
-    `--initial-cluster=${others.join(',')}`,
+    `conclave --name=${quoted(name)}`,
+    `--listen-peer-urls=${quoted(url)}`,
+    `--initial-advertise-peer-urls=${quoted(url)}`,
+    `--initial-cluster=${quoted(all.join(','))}`,
     '--initial-cluster-state=existing',
   ].join(' \\\n  ');
 }
@@ -100,8 +122,9 @@ function startCommand(name, url, { member, members }) {
  * the list of members shows whether the call has succeeded.
  */
 async function addMember(url, signal) {
+  const options = { signal, isChange: true };
   const list = async () =>
-    (await call('cluster/member/list', { linearizable: true }, { signal })).members;
+    (await call('cluster/member/list', { linearizable: true }, options)).members;
   const known = new Set((await list()).map(({ ID: id }) => id));
   const isWanted = (peer) => new URL(peer).href === new URL(url).href;
   const find = async () => {
@@ -111,7 +134,7 @@ async function addMember(url, signal) {
     return member && { member, members };
   };
   try {
-    return await call('cluster/member/add', { peerURLs: [url] }, { signal, find });
+    return await call('cluster/member/add', { peerURLs: [url] }, { ...options, find });
   } catch (failure) {
     if (!failure.isUncertain) throw failure;
     throw new Error(
@@ -121,8 +144,10 @@ async function addMember(url, signal) {
 }
 
 /** Shows which replicas a new node would get, adds it to the cluster, and shows how to start it. */
-export async function addNode() {
-  const preview = await call('nodes/preview', { node: 'the new node', is_new: true });
+export function addNode() {
+  const dialog = openDialog('Add a node');
+  const { signal } = dialog;
+  const previewOf = (node) => call('nodes/preview', { node, is_new: true }, { signal });
   const name = el('input', {
     required: true,
     placeholder: 'n4',
@@ -143,11 +168,15 @@ export async function addNode() {
     ),
     el('label', null, 'Name', name),
     el('label', null, 'Address for other nodes', url),
-    previewTable(preview.nodes),
   ];
-  return ask('Add a node', 'Add', content, async (dialog, submit) => {
+  const preview = async () => [previewTable((await previewOf('the new node')).nodes)];
+  return ask(dialog, { label: 'Add', content, preview }, async (submit) => {
+    name.value = name.value.trim();
     if (!name.reportValidity() || !url.reportValidity()) return;
-    const added = await addMember(url.value, dialog.signal);
+    const [node, peer] = [name.value, url.value];
+    // The call that adds a member has no name. The preview refuses a name that cannot be used.
+    await previewOf(node);
+    const added = await addMember(peer, signal);
     submit.remove();
     dialog.heading.focus();
     dialog.body.replaceChildren(
@@ -156,7 +185,7 @@ export async function addNode() {
         null,
         'The cluster expects the new node. Start it on its machine with an empty data directory, and add the flags for its clients and for TLS that the other nodes have:',
       ),
-      el('pre', { class: 'command', tabindex: 0 }, startCommand(name.value, url.value, added)),
+      el('pre', { class: 'command', tabindex: 0 }, startCommand(node, peer, added)),
     );
   });
 }

@@ -1,15 +1,35 @@
 // The view "Now": whether everything is well, what is wrong, and what to do.
 
 import { chart } from '../parts/chart.js';
+import { findEndpoints, withCommands } from '../parts/commands.js';
+import { keepCurrent } from '../parts/current.js';
 import { el } from '../parts/dom.js';
-import { call, now as nodeTime, repeat } from '../parts/request.js';
+import { wayToStart } from '../parts/problem.js';
+import { call, now as nodeTime } from '../parts/request.js';
 import { table, update } from '../parts/table.js';
 import { byName, count, micros, moment, size, some, span } from '../parts/units.js';
 import { write } from '../parts/address.js';
 
 const SECONDS = 3;
 const POINTS_MAX = 600;
-const BADGES = { critical: ['bad', '✕ Critical'], warning: ['warn', '▲ Warning'] };
+const BADGES = {
+  critical: ['bad', '✕ Critical'],
+  warning: ['warn', '▲ Warning'],
+  note: ['note', 'Note'],
+};
+
+/** The large line at the top of a view. */
+export const verdict = (colour, symbol, title, details) =>
+  el(
+    'div',
+    { class: `headline ${colour}` },
+    el('span', { class: 'symbol', 'aria-hidden': 'true' }, symbol),
+    el('div', null, el('h1', null, title), el('p', null, details)),
+  );
+
+/** Takes the place of the verdict while the page gets no answer. */
+export const noVerdict = () =>
+  verdict('hint', '?', 'The state is unknown', 'The page has no current report.');
 
 function headline(now) {
   const silent = now.members.filter((member) => !member.state).length;
@@ -19,35 +39,28 @@ function headline(now) {
   const severity = problems ? (BADGES[now.problems[0].severity]?.[0] ?? 'warn') : 'good';
   const symbol = { bad: '✕', warn: '▲', good: '✓' }[severity];
   const all = now.members.length;
-  return el(
-    'div',
-    { class: `headline ${severity}` },
-    el('span', { class: 'symbol', 'aria-hidden': 'true' }, symbol),
-    el(
-      'div',
-      null,
-      el('h1', null, problems ? some(problems, 'problem') : 'All is well'),
-      el(
-        'p',
-        null,
-        silent
-          ? `${all - silent} of ${some(all, 'member')} answer. `
-          : `${some(all, 'member')} ${all === 1 ? 'answers' : 'answer'}. `,
-        leader ? `${nameOf(leader)} leads the store default.` : 'The store default has no leader.',
-      ),
-    ),
-  );
+  return verdict(severity, symbol, problems ? some(problems, 'problem') : 'All is well', [
+    silent
+      ? `${all - silent} of ${some(all, 'member')} answer. `
+      : `${some(all, 'member')} ${all === 1 ? 'answers' : 'answer'}. `,
+    leader ? `${nameOf(leader)} leads the store default.` : 'The store default has no leader.',
+  ]);
 }
 
+/** The problems of an answer, and then its notes, which do not change the verdict. */
+export const withNotes = ({ problems = [], notes = [] }) => [
+  ...problems,
+  ...notes.map((note) => ({ ...note, severity: 'note' })),
+];
+
 export function problemCard({ severity, what, remedy }) {
-  const [kind, label] = BADGES[severity] ?? ['warn', severity];
-  const command = (text, at) => (at % 2 ? el('code', { class: 'key' }, text) : text);
+  const [kind, label] = BADGES[severity] ?? BADGES.warning;
   return el(
     'li',
     { class: `notice ${kind}` },
     el('span', { class: 'badge' }, label),
     el('p', null, el('strong', null, what)),
-    remedy && el('p', null, remedy.split('`').map(command)),
+    remedy && el('p', null, withCommands(remedy)),
   );
 }
 
@@ -63,15 +76,15 @@ function role(member) {
     : el('span', { class: 'bad' }, '✕ Knows no leader');
 }
 
-/** The size of data as a part of its quota. */
-export function fill({ size_bytes: used, quota_bytes: quota }) {
+/** The size of data as a part of its quota. The cluster decides whether this is a problem. */
+export function fill({ size_bytes: used, quota_bytes: quota, problems = [] }) {
   if (!quota) return size(used);
   const share = Number(used ?? 0) / Number(quota);
   return [
     `${size(used)} of ${size(quota)} `,
     el('meter', {
       value: share,
-      high: 0.8,
+      high: problems.some((kind) => ['almost-full', 'full'].includes(kind)) && 0,
       optimum: 0,
       'aria-label': `${Math.round(share * 100)} %`,
     }),
@@ -141,32 +154,33 @@ function charts() {
   ];
 }
 
-export function open({ main, address, signal }) {
+export function open({ main, address: first, signal }) {
+  let address = first;
   let answering;
-  let points = [];
+  let charting = new AbortController();
   const summary = el('div', { role: 'status' }, el('h1', null, 'Asking the members …'));
   const problems = el('ul', { class: 'problems' });
   const members = table({ title: 'Members', columns: columns(() => answering), empty: '' });
   const drawings = charts();
   const choice = el('nav', { class: 'tabs', 'aria-label': 'Member of the charts' });
-  main.append(
-    summary,
-    problems,
-    members.element,
-    el('header', { class: 'section' }, el('h2', null, 'The last minutes'), choice),
-    el(
-      'div',
-      { class: 'charts' },
-      drawings.map(({ element }) => element),
-    ),
+  const trouble = el('div');
+  const troubleOfCharts = el('div');
+  const grid = el(
+    'div',
+    { class: 'charts' },
+    drawings.map(({ element }) => element),
   );
+  const header = el('header', { class: 'section' }, el('h2', null, 'The last minutes'), choice);
+  const parts = [problems, members.element, header, troubleOfCharts, el('div', null, grid)];
+  main.append(summary, trouble, ...parts);
 
   const showMembers = async () => {
     const now = await call('console/now', {}, { signal });
+    await findEndpoints();
     now.members = byName(now.members);
     answering = now.member_id;
     update(summary, headline(now));
-    update(problems, (now.problems ?? []).map(problemCard));
+    update(problems, withNotes(now).map(problemCard));
     members.show(now.members);
     const chosen = address.member ?? answering;
     update(
@@ -181,16 +195,28 @@ export function open({ main, address, signal }) {
       }),
     );
   };
-  const showSeries = async () => {
-    const request = {
-      member_id: address.member ?? '0',
-      after_ms: String(points.at(-1)?.time ?? 0),
-    };
-    const { points: fresh = [] } = await call('console/series', request, { signal });
-    points = [...points, ...fresh.map((point) => ({ ...point, time: Number(point.time_ms) }))];
-    points = points.slice(-POINTS_MAX);
+  const forget = () => update(summary, noVerdict());
+  const common = { store: 'default', seconds: SECONDS };
+  const refresh = keepCurrent({ ...common, signal, trouble, parts, forget }, showMembers);
+
+  /** Shows the charts of another member. A member that does not answer delays only its charts. */
+  const move = (next) => {
+    address = next;
+    charting.abort();
+    charting = new AbortController();
+    const own = { signal: AbortSignal.any([signal, charting.signal]) };
+    const place = { trouble: troubleOfCharts, parts: [grid], way: wayToStart(address) };
+    let points = [];
     for (const drawing of drawings) drawing.show(points);
+    keepCurrent({ ...common, ...own, ...place }, async () => {
+      const request = { member_id: next.member ?? '0', after_ms: String(points.at(-1)?.time ?? 0) };
+      const { points: fresh = [] } = await call('console/series', request, own);
+      points = [...points, ...fresh.map((point) => ({ ...point, time: Number(point.time_ms) }))];
+      points = points.slice(-POINTS_MAX);
+      for (const drawing of drawings) drawing.show(points);
+    });
+    refresh();
   };
-  // A member that does not answer delays only its own charts.
-  return Promise.all([showMembers, showSeries].map((step) => repeat(SECONDS, signal, step)));
+  move(first);
+  return { move };
 }

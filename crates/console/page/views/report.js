@@ -2,12 +2,17 @@
 
 import { write } from '../parts/address.js';
 import { fromBase64, show } from '../parts/bytes.js';
+import { complete, findEndpoints } from '../parts/commands.js';
 import { copyButton } from '../parts/copy.js';
-import { el } from '../parts/dom.js';
+import { button, el } from '../parts/dom.js';
 import { call } from '../parts/request.js';
+import * as session from '../parts/session.js';
 import { table, update } from '../parts/table.js';
 import { count, micros, rate, size, some } from '../parts/units.js';
 import { fill, problemCard } from './now.js';
+
+/** If the store has given no first answer after this time, the page shows what `default` knows. */
+const EARLY_MS = 2_000;
 
 const code = (text) => el('span', { class: 'key' }, text);
 const text = (title, field) => ({ title, cell: (row) => row[field] || '–' });
@@ -118,26 +123,34 @@ function tables(store) {
   ];
 }
 
-function summary({ health = {}, pool, watch_count: watches, refusing_limits: limits }) {
+function summary({
+  health = {},
+  pool,
+  replicas = [],
+  watch_count: watches,
+  refusing_limits: limits,
+}) {
+  const lead = `Leader: ${health.leader || 'none'}. Pool: ${pool}. `;
+  if (replicas.every(({ role }) => role === 'silent')) return `${lead}No replica reports its keys.`;
   return [
-    `Leader: ${health.leader || 'none'}. Pool: ${pool}. `,
+    lead,
     `${some(health.keys, 'key')}, ${some(watches, 'watch', 'watches')}. Size: `,
     fill(health),
     limits ? ` Limits that refuse calls: ${limits.join(', ')}.` : '',
   ];
 }
 
-/** The findings, and then the problems that no finding repeats. */
+/** The findings, and then the problems that no finding explains. */
 function cards({ findings = [], problems = [], missing }) {
-  const found = findings.map(({ kind, cause, remedy, command }) => {
-    const severity = problems.find((problem) => problem.kind === kind)?.severity ?? 'warning';
+  const found = findings.map(({ severity, cause, remedy, command }) => {
     const card = problemCard({ severity, what: cause, remedy });
-    const copy = copyButton('Copy the command', () => command);
-    card.append(el('p', null, el('code', { class: 'key' }, command), ' ', copy));
+    const line = complete(command);
+    const copy = copyButton('Copy the command', () => line);
+    card.append(el('p', null, el('code', { class: 'key' }, line), ' ', copy));
     return card;
   });
   const others = problems
-    .filter((problem) => !findings.some(({ cause }) => cause.startsWith(problem.cause)))
+    .filter((problem) => !findings.some((finding) => finding.problem === problem.kind))
     .map((problem) => problemCard({ ...problem, what: problem.cause }));
   const none = `No finding: nothing${missing ? ' in these figures' : ''} slows or fills the store.`;
   return [found.length ? found : el('li', { class: 'notice unfound' }, none), others];
@@ -157,24 +170,42 @@ export function report({ address, store, signal }) {
     { class: 'columns' },
     panels.map((panel) => panel.element),
   );
-  let isOutside = false;
+  /** Why the store has not given the last answer itself, or `null`. */
+  let refusal = null;
+  const isLockedOut = () => ['login', 'denied'].includes(refusal?.kind);
+  // A cancelled login leaves the report as it is.
+  const logIn = button('Log in to see the keys', () => session.renew(store).catch(() => {}));
+  logIn.hidden = true;
+  const forgetRefusal = () => {
+    refusal = null;
+  };
+  session.logins.addEventListener('change', forgetRefusal, { signal });
 
-  async function ask() {
-    if (isOutside) return call('console/report', { store }, { signal });
-    try {
-      return await call('console/report', {}, { store, signal });
-    } catch (failure) {
-      if (failure.kind !== 'denied' || store === 'default') throw failure;
-      // A viewer cannot enter the store. `default` gives it the report without keys and clients.
-      const answer = await call('console/report', { store }, { signal }).catch(() => null);
-      if (!answer) throw failure;
-      isOutside = true;
-      return answer;
-    }
+  /**
+   * A viewer cannot enter the store, and nobody can if no replica runs. The store `default` then
+   * gives the report without keys and clients.
+   */
+  async function fromOutside(failure) {
+    // A store that is down cannot check a password, so only a login to `default` can help then.
+    const isQuiet = failure.kind !== 'waiting' || Boolean(session.token(store));
+    const asked = call('console/report', { store }, { signal, isQuiet });
+    const answer = await asked.catch(() => null);
+    refusal = answer && failure;
+    return answer;
   }
 
-  async function refresh() {
-    const answer = await ask();
+  async function ask() {
+    // The node logs each refusal, so the page tries to enter again only after a login.
+    const answer = isLockedOut() && (await fromOutside(refusal));
+    if (answer) return answer;
+    refusal = null;
+    const options = { store, signal, fromOutside: store === 'default' ? null : fromOutside };
+    return call('console/report', {}, options);
+  }
+
+  let isShown = false;
+  function display(answer) {
+    isShown = true;
     update(lead, summary(answer));
     update(findings, cards(answer));
     update(
@@ -182,9 +213,24 @@ export function report({ address, store, signal }) {
       (answer.missing ?? []).map((gap) => el('p', null, `▲ ${gap}`)),
     );
     for (const panel of panels) panel.show(panel.rows(answer) ?? []);
-    return isOutside ? 'default' : store;
   }
 
-  const element = el('div', { class: 'report' }, lead, findings, missing, grid);
+  /** A call to a store that is down fails only after several seconds. */
+  async function showEarly() {
+    const answer = await call('console/report', { store }, { signal, isQuiet: true });
+    await findEndpoints();
+    if (!isShown) display(answer);
+  }
+  if (store !== 'default') setTimeout(() => isShown || showEarly().catch(() => {}), EARLY_MS);
+
+  async function refresh() {
+    const answer = await ask();
+    await findEndpoints();
+    display(answer);
+    logIn.hidden = refusal?.kind !== 'login';
+    return refusal ? 'default' : store;
+  }
+
+  const element = el('div', { class: 'report' }, lead, findings, missing, logIn, grid);
   return { element, grid, refresh };
 }

@@ -51,15 +51,17 @@ function explain(plan, { revision, value }, next) {
 
 /**
  * Shows what a change does, and carries it out if the user agrees. `seen` is the state of the key
- * on which the change is based. `next` is the new value, or `null` to delete the key.
+ * on which the change is based. `next` is the new value, or `null` to delete the key. The
+ * `signal` ends when the page no longer shows the key.
  *
  * Returns `written`, or `unknown` if the page does not know what happened, or else `null`.
  */
-export async function propose({ store, key, seen, next }) {
+export async function propose({ store, key, seen, next, signal }) {
   let current = seen;
   let outcome = null;
   const differences = await changes(current.value, next);
-  const dialog = openDialog('');
+  signal.throwIfAborted();
+  const dialog = openDialog('', store);
   const submit = button('', () => write(), { class: next === null ? 'primary danger' : 'primary' });
   const preview = (shown) => {
     const plan = planOf(current, next);

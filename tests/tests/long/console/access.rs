@@ -247,6 +247,60 @@ fn a_reader_of_all_keys_sees_the_cluster_but_cannot_change_it() -> Result<()> {
 }
 
 #[test]
+fn a_viewer_gets_the_report_about_a_store_with_users_but_no_key() -> Result<()> {
+    let Some(site) = Site::own(1)? else { return Ok(()) };
+    site.node.call("stores/create", &json!({"name": "shop"}))?;
+    let shop = site.node.store("shop");
+    shop.call("auth/user/add", &json!({"name": "root", "password": "tenant's"}))?;
+    shop.call("auth/user/grant", &json!({"user": "root", "role": "root"}))?;
+    shop.call("auth/enable", &json!({}))?;
+    site.node.call("auth/user/add", &json!({"name": "vic", "password": "vic's"}))?;
+    site.node.call("auth/role/add", &json!({"name": "conclave-viewer"}))?;
+    site.node.call("auth/user/grant", &json!({"user": "vic", "role": "conclave-viewer"}))?;
+    create_users(&site)?;
+    let tenant = shop.login("root", "tenant's")?;
+    tenant.put("secret/key", "secret value")?;
+
+    // The login dialog of a shared link takes a viewer, but no other user of `default`.
+    site.open("busy?store=shop")?;
+    log_in(&site, "ann", "ann's")?;
+    site.page.until("pick('dialog .error', 'ann is no administrator')")?;
+    log_in(&site, "vic", "vic's")?;
+    let has_report = "pick('td', 'leader') && pick('p', '▲ Keys that you may not read')";
+    site.page.until(&format!("{has_report} && !pick('dialog')"))?;
+
+    // A viewer who is logged in gets no further question. The tenant rewrites its key, so that the
+    // report has a finding about it.
+    site.open("cluster")?;
+    site.page.run(&format!(
+        "const send = window.fetch; window.answers = ''; window.fetch = async (...all) => {{ const \
+         answer = await send(...all); const body = await answer.clone().text(); window.answers += \
+         body; return answer; }}; const headers = {{ 'conclave-store': 'shop' }}; const post = \
+         (method, body) => send(`/v3/${{method}}`, {{ method: 'POST', headers, body: \
+         JSON.stringify(body) }}); headers.Authorization = (await (await \
+         post('auth/authenticate', {})).json()).token; setInterval(() => post('kv/put', {}), 40);",
+        json!({"name": "root", "password": "tenant's"}),
+        json!({"key": base64("secret/key"), "value": base64("secret value")}),
+    ))?;
+    site.page.click(".picture a", "shop")?;
+    site.page.until(&format!("{has_report} && pick('strong', 'A client rewrites one key')"))?;
+    for view in ["keys?store=shop&key=secret/key", "held?store=shop"] {
+        site.open(view)?;
+        site.page.until("pick('dialog h2', 'Log in to shop')")?;
+        // The dialog of a login closes with its view too.
+        site.page.run("history.back()")?;
+        site.page.until(&format!("{has_report} && !pick('dialog')"))?;
+    }
+    let seen = site.page.run("return window.answers + document.body.innerText")?.to_string();
+    ensure!(!seen.contains("secret") && !seen.contains(&base64("secret")), "{seen}");
+
+    site.page.click("button", "Log in to see the keys")?;
+    log_in(&site, "root", "tenant's")?;
+    site.page.until("pick('td a', 'secret/key') && !pick('button', 'Log in')")?;
+    site.check()
+}
+
+#[test]
 fn the_console_works_behind_tls() -> Result<()> {
     let files = Certificates::create()?;
     // Clear the trusted CA. Otherwise, the server would ask the browser for a client certificate.
@@ -277,6 +331,14 @@ fn the_address_for_metrics_shows_the_state_but_no_keys() -> Result<()> {
     site.page.click("#views a", "Now")?;
     site.page.until("pick('.headline p', '1 member answers.')")?;
     site.page.until("pick('.plot', 'Requests per second, now: reads ')")?;
+    // A command cannot use this address.
+    site.intercept(
+        "console/now",
+        "const problems = [{ severity: 'warning', what: '', remedy: '`conclave status`' }]; return \
+         Response.json({ ...await (await send()).json(), problems });",
+    )?;
+    let endpoint = site.nodes.servers().servers()[0].endpoint();
+    site.page.until(&format!("text('code') === 'conclave status --endpoints={endpoint}'"))?;
     site.page.open(&format!("{url}/console/#/keys?key=key"))?;
     site.page.until("pick('.pane .notice p', 'This address shows only the state')")?;
     ensure!(site.page.run("return !pick('pre.value') && !pick('.row a')")? == true);

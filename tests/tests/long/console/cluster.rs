@@ -50,6 +50,7 @@ fn a_node_is_drained_after_a_preview() -> Result<()> {
     site.page.until("pick('dialog tr', 'n3')?.innerText.trim().endsWith('0')")?;
     let warning = "'▲ Too few nodes remain, so the replicas of 1 store stay on draining nodes.'";
     site.page.until(&format!("pick('dialog p', {warning})"))?;
+    site.page.until("pick('dialog .notice', 'The store tenant-7 would have no other node')")?;
     let nodes = site.node.call("nodes/list", &json!({}))?;
     ensure!(!nodes.to_string().contains("draining"), "drained without a confirmation");
     site.page.click("dialog button", "Drain")?;
@@ -58,6 +59,30 @@ fn a_node_is_drained_after_a_preview() -> Result<()> {
     site.page.click("td button", "Use again… n3")?;
     site.page.click("dialog button", "Use again")?;
     site.page.until("!pick('dialog') && !pick('td', '▲ Draining') && !pick('td', '○ Drained')")?;
+    site.check()
+}
+
+#[test]
+fn a_drain_that_would_harm_a_store_waits_until_the_user_gives_the_store_up() -> Result<()> {
+    let Some(site) = Site::own(3)? else { return Ok(()) };
+    site.node.call("stores/create", &json!({"name": "shop"}))?;
+    site.open("cluster")?;
+    site.page.click("td button", "Drain… n3")?;
+    site.page.until("pick('dialog .notice.warn', 'The store shop') && !pick('dialog input')")?;
+    // The cluster only warns of this drain. Make its next answer a refusal.
+    site.intercept(
+        "room/check",
+        "const answer = await (await send()).json(); answer.stores[0].blocks = true; return \
+         Response.json(answer);",
+    )?;
+    site.page.click("dialog button", "Drain")?;
+    site.page
+        .until("pick('dialog .error', 'Nothing was changed, because this would harm shop')")?;
+    let nodes = site.node.call("nodes/list", &json!({}))?;
+    ensure!(!nodes.to_string().contains("draining"), "drained against the refusal");
+    site.page.click("dialog label", "Give up shop")?;
+    site.page.click("dialog button", "Drain")?;
+    site.page.until("!pick('dialog') && pick('td', '▲ Draining')")?;
     site.check()
 }
 
@@ -84,6 +109,35 @@ fn a_node_is_added_after_a_preview_and_only_once() -> Result<()> {
     site.page.until(&format!("text('.command')?.includes('new={url}')"))?;
     ensure!(site.page.run("return !window.isRepeated")? == true && member_count(&site)? == 4);
     ensure!(site.node.call("nodes/list", &json!({}))?.get("moves_stopped").is_none());
+    site.check()
+}
+
+#[test]
+fn a_node_that_could_not_start_is_not_added() -> Result<()> {
+    let Some(site) = Site::own(3)? else { return Ok(()) };
+    site.open("cluster")?;
+    describe_node(&site)?;
+    for (name, why) in [
+        ("n2", "another member has the name \"n2\""),
+        (" n3 ", "another member has the name \"n3\""),
+        ("a,b", "the name of a node has no comma"),
+    ] {
+        site.page.fill("dialog input", name)?;
+        site.page.click("dialog button", "Add")?;
+        site.page.until(&format!("pick('dialog .error', '{why}')"))?;
+        ensure!(member_count(&site)? == 3, "{name} was added");
+    }
+    site.page.fill("dialog input", "it's new")?;
+    site.page.click("dialog button", "Add")?;
+    site.page.until("pick('.command')")?;
+    let command = site.text(".command")?;
+    ensure!(command.starts_with(r"conclave --name='it'\''s new' "), "{command}");
+    // Until this node starts, the cluster does not know its name.
+    site.page.press("Escape")?;
+    site.page.click("button", "Add a node")?;
+    site.page.until("text('dialog .notice')?.includes('does not run: start it first')")?;
+    site.page.until("text('dialog code').startsWith('ETCDCTL_ENDPOINTS=http://127.0.0.1:')")?;
+    ensure!(site.page.run("return !pick('dialog button', 'Add')")? == true);
     site.check()
 }
 

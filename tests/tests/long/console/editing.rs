@@ -26,6 +26,8 @@ fn keys_are_changed_safely() -> Result<()> {
         the_page_says_why_a_large_binary_value_cannot_be_edited,
         a_repeated_enter_confirms_nothing,
         the_focus_returns_when_a_dialog_closes,
+        going_back_closes_a_dialog_which_names_its_store,
+        the_draft_of_a_new_key_keeps_its_name,
     ])
 }
 
@@ -295,4 +297,47 @@ fn the_focus_returns_when_a_dialog_closes(site: &Site) -> Result<()> {
     site.enter("dialog button", "Delete")?;
     site.page.until("pick('.notice', 'This key does not exist any more')")?;
     site.page.until("document.activeElement.closest('.pane')")
+}
+
+fn going_back_closes_a_dialog_which_names_its_store(site: &Site) -> Result<()> {
+    for store in ["first", "second"] {
+        site.node.call("stores/create", &json!({"name": store}))?;
+        site.node.store(store).put("key", format!("of {store}"))?;
+        site.open(&format!("keys?store={store}&key=key"))?;
+        site.page.until(&format!("text('pre.value') === 'of {store}'"))?;
+    }
+    site.page.click("button", "Delete…")?;
+    site.page.until("pick('dialog h2', 'Delete this key?')")?;
+    let question = site.text("dialog")?;
+    site.page.run("history.back()")?;
+    site.page.until("text('pre.value') === 'of first' && !pick('dialog')")?;
+    ensure!(question.contains("In the store second"), "{question}");
+    ensure!(site.node.store("second").get("key")?.is_some());
+    for label in ["Drain… n2", "Add a node"] {
+        site.open("cluster")?;
+        site.page.click("button", label)?;
+        site.page.until("pick('dialog table')")?;
+        site.page.run("history.back()")?;
+        site.page.until("text('pre.value') === 'of first' && !pick('dialog')")?;
+    }
+    Ok(())
+}
+
+fn the_draft_of_a_new_key_keeps_its_name(site: &Site) -> Result<()> {
+    site.open("keys?prefix=named/&edit=1")?;
+    // A name without a value is a draft too.
+    for value in ["", "unsaved"] {
+        site.page.fill(".name input", "named/mine")?;
+        site.page.fill("textarea", value)?;
+        site.page.click("#views a", "Now")?;
+        site.page.until("pick('.headline')")?;
+        site.page.run("history.back()")?;
+        site.page.until(&format!(
+            "pick('.name input')?.value === 'named/mine' && pick('textarea').value === '{value}'"
+        ))?;
+    }
+    site.page.click("button", "Discard")?;
+    site.page.until("!pick('textarea')")?;
+    site.page.click("a", "New key")?;
+    site.page.until("pick('.name input')?.value === 'named/'")
 }

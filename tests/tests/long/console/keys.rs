@@ -30,6 +30,7 @@ fn keys_are_found_and_shown() -> Result<()> {
         keys_and_values_are_text_and_never_markup,
         bytes_that_are_no_text_are_readable,
         folders_show_what_they_contain,
+        the_keyboard_keeps_its_place_after_enter,
         values_have_a_suitable_format,
         the_history_shows_what_each_revision_changed,
         lists_follow_the_changes_of_other_clients,
@@ -188,6 +189,28 @@ fn folders_show_what_they_contain(site: &Site) -> Result<()> {
         .until("pick('.row a', 'a/1') && pick('.row a', 'a/2') && pick('.row a', 'single')")?;
     site.page.fill("input[type=search]", "tree/pods/s")?;
     site.page.until("text('.count') === '1 key' && pick('.row a', 'ingle')")
+}
+
+fn the_keyboard_keeps_its_place_after_enter(site: &Site) -> Result<()> {
+    for key in ["a/x/1", "a/y/2", "a/y/3"] {
+        site.node.put(format!("arrows/{key}"), "")?;
+    }
+    site.open("keys?prefix=arrows/")?;
+    site.enter(".row a", "a/")?;
+    site.until_focused(".row a", "x/")?;
+    site.page.press("ArrowDown")?;
+    site.page.press("Enter")?;
+    site.until_focused(".row a", "2")?;
+    site.page.press("Enter")?;
+    site.page.until("text('h2.key') === 'arrows/a/y/2'")?;
+    site.page.press("ArrowDown")?;
+    site.until_focused(".row a", "3")?;
+    for (view, tab) in [("held", "Watches"), ("now", "n2")] {
+        site.open(view)?;
+        site.enter(".tabs a", tab)?;
+        site.until_focused(".tabs a[aria-current]", tab)?;
+    }
+    Ok(())
 }
 
 fn values_have_a_suitable_format(site: &Site) -> Result<()> {

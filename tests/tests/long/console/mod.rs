@@ -10,6 +10,7 @@ mod command;
 mod editing;
 mod fleet;
 mod keys;
+mod recovery;
 mod site;
 mod trouble;
 mod views;

@@ -152,13 +152,7 @@ impl Site {
 
     /// Clicks the button "Copy as text" in an element, and returns the copied text.
     pub(crate) fn copy(&self, selector: &str) -> Result<String> {
-        self.page.run(
-            "window.copied = null; navigator.clipboard.writeText = async (text) => { \
-             window.copied = text; }",
-        )?;
-        self.page.click(&format!("{selector} button"), "Copy as text")?;
-        self.page.until("window.copied")?;
-        Ok(self.page.run("return window.copied")?.as_str().context("no text")?.to_owned())
+        copied(&self.page, selector, "Copy as text")
     }
 
     /// The visible text of an element.
@@ -179,6 +173,17 @@ impl Site {
         ensure!(mistakes.is_empty(), "errors of the page: {mistakes:#?}");
         Ok(())
     }
+}
+
+/// Clicks the button with this `label` in an element, and returns the text that it copies.
+pub(crate) fn copied(page: &Page, selector: &str, label: &str) -> Result<String> {
+    page.run(
+        "window.copied = null; navigator.clipboard.writeText = async (text) => { window.copied = \
+         text; }",
+    )?;
+    page.click(&format!("{selector} button"), label)?;
+    page.until("window.copied")?;
+    Ok(page.run("return window.copied")?.as_str().context("no text")?.to_owned())
 }
 
 /// Encodes a key for the address of a view.

@@ -1,11 +1,11 @@
 //! Tests the views of the whole cluster: Now, Busy and Locks.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use serde_json::json;
 use xtask::gateway::{Gateway, encoded as base64};
 
 use crate::console::cluster::create_single;
-use crate::console::site::{PHONE, Site, checks};
+use crate::console::site::{PHONE, Site, checks, copied};
 
 #[test]
 fn the_views_show_the_cluster() -> Result<()> {
@@ -18,6 +18,7 @@ fn the_views_show_the_cluster() -> Result<()> {
         a_table_can_be_copied_as_text,
         every_view_fits_on_a_phone,
         busy_shows_the_load_of_a_named_store,
+        each_command_that_connects_has_the_endpoints,
     ])
 }
 
@@ -143,8 +144,39 @@ fn busy_shows_the_load_of_a_named_store(site: &Site) -> Result<()> {
     )?;
     site.page.until(r#"text('.notice strong')?.includes('rewrites the key "<b>hot"')"#)?;
     site.page.until(r#"pick('.notice code', "conclave get '<b>hot' --store=loaded")"#)?;
+    let command = copied(&site.page, ".notice", "Copy the command")?;
+    ensure!(command.contains(" --endpoints=http://127.0.0.1:"), "{command}");
     site.page.until(r#"pick('td[data-title="Key"] a', '<b>hot')"#)?;
     site.page.run("clearInterval(window.controller);")?;
     site.open("busy")?;
-    site.page.until(&format!("{only_writes} && pick('td a', 'default')"))
+    site.page.until(&format!("{only_writes} && pick('td a', 'default')"))?;
+    // This read comes last, because the store must have only writes before.
+    let script =
+        format!("unset ETCDCTL_ENDPOINTS; \"$CONCLAVE\" {}", &command["conclave ".len()..]);
+    let output = site.shell(&script)?.output()?;
+    ensure!(output.stdout.starts_with(b"<b>hot"), "{command}: {output:?}");
+    Ok(())
+}
+
+fn each_command_that_connects_has_the_endpoints(site: &Site) -> Result<()> {
+    let url = site.nodes.servers().servers()[0].endpoint();
+    let remedy = "`conclave node list`, `conclave init renew`, `etcdctl member list` or `--flag`";
+    let expected = format!(
+        "conclave node list --endpoints={url}, conclave init renew, ETCDCTL_ENDPOINTS={url} \
+         etcdctl member list or --flag"
+    );
+    site.open("held")?;
+    for (view, method) in [("fleet", "fleet"), ("now", "now"), ("busy", "report")] {
+        site.intercept(
+            &format!("console/{method}"),
+            &format!(
+                "const problems = [{{ severity: 'warning', kind: 'k', what: '{view}', cause: \
+                 '{view}', remedy: '{remedy}' }}]; return Response.json({{ ...await (await \
+                 send()).json(), problems }});"
+            ),
+        )?;
+        site.open(view)?;
+        site.page.until(&format!("pick('.notice', '▲ Warning\\n\\n{view}\\n\\n{expected}')"))?;
+    }
+    Ok(())
 }
