@@ -150,6 +150,12 @@ pub trait NodeHealth: Send + Sync {
     /// Why this node cannot be part of any quorum, although it runs.
     fn outage(&self) -> Option<&'static str>;
 
+    /// Why Kubernetes must not count this node as ready, although it may serve. Kubernetes would
+    /// then end another pod, and a store could lose its quorum.
+    fn obstacle_to_rollout(&self) -> Option<String> {
+        None
+    }
+
     /// The metrics of the stores on this node, except `default`.
     fn metrics(&self) -> BoxFuture<'_, StoresMetrics>;
 

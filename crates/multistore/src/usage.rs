@@ -26,6 +26,7 @@ use crate::{
     fitness::Fitness,
     readiness::Readiness,
     replicas::{Hosted, HostedReplica, Repairs},
+    rollout::Rollout,
     room::Gauges,
 };
 
@@ -126,6 +127,7 @@ pub(crate) struct Monitor {
     pub(crate) fitness: Arc<Fitness>,
     pub(crate) gauges: Arc<Gauges>,
     pub(crate) readiness: Arc<Readiness>,
+    pub(crate) rollout: Arc<Rollout>,
     pub(crate) census: Arc<CensusTaker>,
     pub(crate) hash_checks: Arc<HashChecks>,
     pub(crate) backups: Option<Arc<Backups>>,
@@ -179,6 +181,10 @@ impl NodeHealth for Monitor {
 
     fn outage(&self) -> Option<&'static str> {
         self.fitness.outage()
+    }
+
+    fn obstacle_to_rollout(&self) -> Option<String> {
+        self.rollout.obstacle()
     }
 
     fn metrics(&self) -> BoxFuture<'_, StoresMetrics> {

@@ -226,6 +226,13 @@ impl Endpoints {
                 }
             }
         }
+        if kind == "readyz"
+            && parameters(uri, "rollout").next().is_some()
+            && let Some(obstacle) = self.stores.health().obstacle_to_rollout()
+        {
+            passes = false;
+            report.push_str(&format!("[-]rollout failed: {obstacle}\n"));
+        }
         if !passes {
             tracing::warn!(path = uri.path(), reason = report, "health check error");
             return text(StatusCode::SERVICE_UNAVAILABLE, TEXT, report);

@@ -34,7 +34,7 @@ use conclave_consensus::{GroupId, NodeId, node_mutant};
 use conclave_membership::calls;
 use conclave_platform::{disk::Probe, task::spawn_in_on};
 use conclave_replica::{Handle, Room};
-use conclave_runtime::thread::Thread;
+use conclave_runtime::{thread::Thread, utc::now_ms};
 use conclave_store::{peer_router::PeerRouter, replicated::NodeParts};
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
@@ -61,6 +61,7 @@ const BEAT_MIN: Duration = Duration::from_millis(250);
 /// The verdicts of a node, and what it knows about its peers.
 pub(crate) struct Fitness {
     own: u64,
+    started_ms: u64,
     handle: Handle,
     parts: Arc<NodeParts>,
     beat: Duration,
@@ -121,6 +122,7 @@ impl Fitness {
         let pulse = Mutex::new(Pulse { at: Instant::now(), late: Duration::ZERO, is_ready: false });
         let fitness = Arc::new(Self {
             own,
+            started_ms: now_ms(),
             handle,
             parts,
             beat,
@@ -190,6 +192,33 @@ impl Fitness {
         let state = self.state.lock();
         let of_replica = || state.replicas.course(group.0)?.lasting_verdict();
         state.node.lasting_verdict().or_else(of_replica).map(Reason::text)
+    }
+
+    /// Why this node or one of its replicas has been unfit for some seconds, if most members are
+    /// fit. A replica without a quorum does not count, because other members cause that.
+    pub(crate) fn sickness_among_fit_members(&self) -> Option<&'static str> {
+        let is_sick = |grade: &Grade| matches!(grade, Grade::Slow | Grade::Stuck);
+        let Verdicts { own, others, .. } = self.verdicts.borrow().clone();
+        let fit = others
+            .values()
+            .filter(|grades| grades.node == Grade::Fit && !grades.replicas.values().any(is_sick));
+        if 2 * fit.count() <= others.len() + 1 {
+            return None;
+        }
+        let sick = own.replicas.iter().filter(|(_, grade)| is_sick(grade));
+        sick.map(|(group, _)| GroupId(*group))
+            .chain([CATALOG])
+            .find_map(|group| self.sickness(group))
+    }
+
+    /// Whether another member has been ready since its start. `None` if it is silent.
+    pub(crate) fn is_ready(&self, member: u64) -> Option<bool> {
+        Some(self.state.lock().peers.last_report(member)?.is_ready)
+    }
+
+    /// A number that changes with each start of another member. `None` if it is silent.
+    pub(crate) fn start_of(&self, member: u64) -> Option<u64> {
+        Some(self.state.lock().peers.last_report(member)?.started_ms)
     }
 
     /// Why this node cannot be part of any quorum. No single store causes this.
@@ -273,7 +302,7 @@ impl Fitness {
 
     /// Updates all verdicts, and returns the requests to send.
     fn look(&self, disks: &Disks) -> Vec<(u64, Request)> {
-        let Self { own, ref handle, beat, .. } = *self;
+        let Self { own, started_ms, ref handle, beat, .. } = *self;
         let members = self.contacts();
         let state = &mut *self.state.lock();
         let arrived = take(&mut *self.inbox.lock());
@@ -287,8 +316,13 @@ impl Fitness {
         self.measure(state, disks, pulse);
 
         let distant = state.peers.distant();
-        let mut report =
-            Report { member: own, is_ready: pulse.is_ready, distant, ..Report::default() };
+        let mut report = Report {
+            member: own,
+            started_ms,
+            is_ready: pulse.is_ready,
+            distant,
+            ..Report::default()
+        };
         let earlier = state.condition;
         self.look_at_node(state, &mut report);
         let condition = state.condition;

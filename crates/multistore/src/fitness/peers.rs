@@ -72,6 +72,9 @@ pub(super) struct Report {
     pub(super) threads_ms: u32,
     #[prost(uint32, tag = "11")]
     pub(super) link_ms: u32,
+    /// When the sender's process has started, by its own clock. 0 from version 0.2.0.
+    #[prost(uint64, tag = "20")]
+    pub(super) started_ms: u64,
     /// Zero is sent too, because 0.2.0 takes a missing value for an unknown delay.
     #[prost(uint32, required, tag = "12")]
     pub(super) read_ms: u32,
@@ -294,6 +297,11 @@ impl Peers {
     /// The report of a member that answers in time.
     fn report_of(&self, member: u64) -> Option<&Report> {
         Some(&self.0.get(&member).filter(|peer| !peer.is_distant())?.report.as_ref()?.0)
+    }
+
+    /// `None` if the member is silent.
+    pub(super) fn last_report(&self, member: u64) -> Option<&Report> {
+        Some(&self.0.get(&member).filter(|peer| !peer.is_silent())?.report.as_ref()?.0)
     }
 
     pub(super) fn has_leader(&self, member: u64, store: u64) -> bool {

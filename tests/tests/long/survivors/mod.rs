@@ -5,5 +5,6 @@
 
 mod forced;
 mod removed;
+mod rollouts;
 mod site;
 mod successors;

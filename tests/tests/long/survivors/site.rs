@@ -3,8 +3,9 @@
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use conclave_tests::{
+    access::ROOT,
     processes::start,
-    secured::{self, Folder},
+    secured::{self, Certificates, Folder},
 };
 use serde_json::Value;
 use tempfile::TempDir;
@@ -35,12 +36,15 @@ pub(crate) async fn run(words: &str) -> Said {
 impl Site {
     /// Starts the nodes `n1`, `n2` and so on.
     pub(crate) async fn start(size: usize, engine: &str) -> Self {
+        Self::start_named((1..=size).map(|number| format!("n{number}")).collect(), engine).await
+    }
+
+    pub(crate) async fn start_named(names: Vec<String>, engine: &str) -> Self {
         let root = tempfile::tempdir().unwrap();
         let folder = Folder::at(root.path().join("cluster"));
-        let ports = Ports::free(size);
-        folder.create(&ports, &format!("--engine={engine}")).unwrap();
-        let names = Vec::from_iter((1..=size).map(|number| format!("n{number}")));
-        let ports = names.iter().cloned().zip(ports).collect();
+        let ports = BTreeMap::from_iter(names.iter().cloned().zip(Ports::free(names.len())));
+        let operands = Vec::from_iter(names.iter().map(|name| secured::operand(name, ports[name])));
+        folder.init(&format!("{} --engine={engine}", operands.join(" "))).unwrap();
         let mut site = Self { root, folder, ports, nodes: BTreeMap::new() };
         names.iter().for_each(|name| site.start_node(name, ""));
         for name in &names {
@@ -100,6 +104,15 @@ impl Site {
         for name in Vec::from_iter(self.nodes.keys().cloned()) {
             self.kill(&name).await;
         }
+    }
+
+    /// A page that a node shows to the administrator, with its head.
+    pub(crate) async fn page(&self, node: &str, path: &str) -> anyhow::Result<String> {
+        let certificates = Certificates::empty()?;
+        let admin = self.root.path().join("cluster/admin");
+        certificates.adopt(ROOT, &admin)?;
+        std::fs::copy(admin.join("ca.crt"), certificates.path("ca.pem"))?;
+        certificates.page(self.ports[node].client, path).await
     }
 
     /// The flags for the credentials in a directory, and for these nodes.
