@@ -43,6 +43,9 @@ closeDefault: true
 # With `stores`: whether the job deletes the stores, and revokes the authorities, that the list
 # lacks.
 pruneStores: false
+# With `stores`: the job refuses a change that harms a client at work, or lets a stranger in. These
+# stores are the exceptions, as with `--give-up`. Empty the list again after the upgrade.
+giveUpStores: []
 
 auth:
   # The port for clients.
@@ -201,16 +204,16 @@ metrics:
     labels:
       grafana_dashboard: "1"
 
-# By default, a drain evicts one member at a time, because a store with three replicas survives only
-# one loss. With fewer than three members, it evicts none.
+# A drain evicts one member at a time, because a store with three replicas survives only one loss.
+# Helm refuses a budget that allows more. With fewer than three members, the default evicts none.
 pdb:
   create: true
   minAvailable: ""
   maxUnavailable: ""
 
-# Whether `helm upgrade` fails if it could restart a ready member while another one is down, if it
-# takes away the pod of a member, or if it skips a step of certManager.peerAuthority. The check
-# needs the permission to get pods.
+# Whether `helm upgrade` fails if it could restart a ready member while another one is down or sick,
+# if it takes away the pod of a member, or if it skips a step of certManager.peerAuthority. The
+# check needs the permission to get pods.
 checkBeforeUpgrade: true
 updateStrategy:
   type: RollingUpdate

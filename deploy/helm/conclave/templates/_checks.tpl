@@ -1,6 +1,7 @@
 {{- /* Refuses settings that would have no effect because of other settings. Otherwise the cluster
 would have less protection than the operator expects. */ -}}
 {{- define "conclave.checks" -}}
+{{- include "conclave.disruptions" . -}}
 {{- if and (hasKey .Values "enabled") (not .Values.enabled) -}}
 {{- fail (printf "enabled=false needs `condition: %s.enabled` in the dependencies of a parent chart" .Chart.Name) -}}
 {{- end -}}
@@ -68,7 +69,9 @@ so the check can be turned off. */ -}}
 {{- end -}}
 {{- range $key := keys $store -}}
 {{- if eq (lower $key) "credentials" -}}
-{{- fail "the job cannot keep credentials: set `client-ca: []`, and run `conclave store rotate` later" -}}
+{{- fail "the job cannot keep credentials: first run `conclave store create NAME --credentials=DIR` or `conclave store rotate`, and list the store without them" -}}
+{{- else if and $.Values.pruneStores (eq (lower $key | replace "-" "" | replace "_" "") "clientca") (empty (get $store $key)) -}}
+{{- fail (printf "pruneStores would revoke all credentials of %s: remove its empty %s, and create a new store with `conclave store create NAME --credentials=DIR`" $store.name $key) -}}
 {{- else if hasPrefix "client" (lower $key) -}}
 {{- if not $client.enableAuthentication -}}
 {{- fail (printf "%s of a store needs auth.client.enableAuthentication" $key) -}}
@@ -79,6 +82,10 @@ so the check can be turned off. */ -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}
+{{- end -}}
+
+{{- if and .Values.giveUpStores (not .Values.stores) -}}
+{{- fail "giveUpStores needs stores" -}}
 {{- end -}}
 
 {{- with .Values.archive -}}
@@ -95,6 +102,47 @@ so the check can be turned off. */ -}}
 {{- fail "set all or none of startFromSnapshot.enabled, startFromSnapshot.existingClaim and startFromSnapshot.snapshotFilename" -}}
 {{- else if and .enabled $backup.enabled (eq .existingClaim $backup.existingClaim) -}}
 {{- fail "new back-ups would replace the files in startFromSnapshot.existingClaim: set backup.enabled=false until the restore is complete" -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{- /* The number of pods that a number or a percentage means. Kubernetes rounds up. The argument is
+a list: the context, and the setting. */ -}}
+{{- define "conclave.pods" -}}
+{{- $text := include "conclave.text" (index . 1) -}}
+{{- if hasSuffix "%" $text -}}
+{{- div (add (mul (trimSuffix "%" $text | atoi) (index . 0).Values.replicaCount) 99) 100 -}}
+{{- else -}}
+{{- atoi $text -}}
+{{- end -}}
+{{- end -}}
+
+{{- /* Refuses settings with which Kubernetes would end two members at once. In a cluster of any
+size, both can have replicas of the same store. */ -}}
+{{- define "conclave.disruptions" -}}
+{{- $count := int .Values.replicaCount -}}
+{{- $why := "and a store with three replicas would lose its quorum" -}}
+{{- if and .Values.pdb.create (gt $count 1) -}}
+{{- if include "conclave.text" .Values.pdb.maxUnavailable -}}
+{{- if gt (include "conclave.pods" (list . .Values.pdb.maxUnavailable) | atoi) 1 -}}
+{{- fail (printf "pdb.maxUnavailable lets a drain evict several members, %s: set pdb.maxUnavailable=1" $why) -}}
+{{- end -}}
+{{- else if include "conclave.text" .Values.pdb.minAvailable -}}
+{{- if gt (sub $count (include "conclave.pods" (list . .Values.pdb.minAvailable) | atoi)) 1 -}}
+{{- fail (printf "pdb.minAvailable lets a drain evict several members, %s: add `--set pdb.minAvailable=`" $why) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{- $strategy := default dict .Values.updateStrategy -}}
+{{- $type := default "RollingUpdate" $strategy.type -}}
+{{- if and (gt $count 1) (ne $type "OnDelete") -}}
+{{- if ne $type "RollingUpdate" -}}
+{{- fail "updateStrategy.type must be RollingUpdate or OnDelete, so that the members restart one at a time" -}}
+{{- else if gt (include "conclave.pods" (list . (get (default dict (get $strategy "rollingUpdate")) "maxUnavailable")) | atoi) 1 -}}
+{{- fail (printf "updateStrategy.rollingUpdate.maxUnavailable lets an upgrade restart several members, %s: set it to 1" $why) -}}
+{{- else if not .Values.readinessProbe.enabled -}}
+{{- fail (printf "without the readiness probe, an upgrade waits for no member, %s: set readinessProbe.enabled=true, or updateStrategy.type=OnDelete" $why) -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}

@@ -50,7 +50,7 @@ has given its replicas away, and has stopped. A cluster has at most 64 members. 
 
 {{- /* Before version 1.37, Kubernetes restarts the pods of a parallel StatefulSet from the highest
 number down, and ignores the state of the lower ones. If only the highest pods are down, it repairs
-them first, which is safe. */ -}}
+them first, which is safe. A sick pod is not ready either. */ -}}
 {{- if ne (toString (.Values.updateStrategy).type) "OnDelete" -}}
 {{- $down := "" -}}
 {{- range $number := until $count -}}

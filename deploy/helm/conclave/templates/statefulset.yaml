@@ -145,7 +145,8 @@ spec:
           {{- if .Values.readinessProbe.enabled }}
           readinessProbe:
             httpGet:
-              path: /readyz
+              # Also fails while the pod is sick, or while the next pod of a rollout must not stop.
+              path: /readyz?rollout
               port: metrics
             {{- omit .Values.readinessProbe "enabled" | toYaml | nindent 12 }}
           {{- end }}

@@ -36,7 +36,18 @@ spec:
             {{- omit .Values.containerSecurityContext "enabled" | toYaml | nindent 12 }}
           {{- end }}
           {{- include "conclave.jobResources" . | nindent 10 }}
-          args: [store, apply, --file, /etc/conclave/stores/stores.yaml{{ if .Values.pruneStores }}, --prune{{ end }}]
+          args:
+            - store
+            - apply
+            - --file
+            - /etc/conclave/stores/stores.yaml
+            {{- if .Values.pruneStores }}
+            - --prune
+            {{- end }}
+            {{- with .Values.giveUpStores }}
+            - --give-up
+            - {{ join "," . | quote }}
+            {{- end }}
           env:
             {{- include "conclave.administrator" . | nindent 12 }}
           volumeMounts:

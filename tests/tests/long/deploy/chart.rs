@@ -30,7 +30,7 @@ fn cases() -> Vec<Json> {
         }),
         json!({ "replicaCount": 5, "initialClusterState": "existing", "rejoin": true }),
         json!({ "auth": { "client": secret, "peer": secret, "rbac": user }, "stores": stores }),
-        json!({ "stores": stores, "pruneStores": true }),
+        json!({ "stores": stores, "pruneStores": true, "giveUpStores": ["b"] }),
         managed_with(json!({ "peerAuthority": "switch" })),
         json!({ "auth": { "client": automatic, "peer": automatic, "rbac": user } }),
         json!({
@@ -297,6 +297,11 @@ fn refusals() -> Vec<(Json, &'static str)> {
         (json!({ "stores": [{ "name": 7 }] }), "in quotes"),
         (json!({ "stores": [{ "name": "a", "credentials": "a" }] }), "store rotate"),
         (json!({ "stores": [{ "name": "a", "clientCA": [] }] }), "enableAuthentication"),
+        (
+            json!({ "stores": [{ "name": "a", "client-ca": [] }], "pruneStores": true }),
+            "would revoke all credentials of a",
+        ),
+        (json!({ "giveUpStores": ["a"] }), "giveUpStores needs stores"),
         (shared, "new back-ups would replace"),
         (json!({ "enabled": false }), "condition: conclave.enabled"),
         (json!({ "initialClusterToken": 12_345_678_901_234_568.0 }), "in quotes"),
@@ -415,6 +420,65 @@ fn a_drain_leaves_each_store_its_quorum() -> Result<()> {
     ] {
         let budget = spec(&helm.render(&folder(), &values)?, "PodDisruptionBudget")?;
         assert_eq!(json!([budget["maxUnavailable"], budget["minAvailable"]]), limits);
+    }
+    Ok(())
+}
+
+#[test]
+fn no_setting_lets_kubernetes_end_two_members_at_once() {
+    let Some(helm) = Helm::find() else { return };
+    let rolling = |limit: Json| json!({ "rollingUpdate": { "maxUnavailable": limit } });
+    for (members, name, setting, is_refused) in [
+        (3, "pdb", json!({ "maxUnavailable": 3 }), true),
+        (5, "pdb", json!({ "maxUnavailable": "2" }), true),
+        (3, "pdb", json!({ "maxUnavailable": "34%" }), true),
+        (3, "pdb", json!({ "maxUnavailable": "33%" }), false),
+        (3, "pdb", json!({ "maxUnavailable": 3, "create": false }), false),
+        (1, "pdb", json!({ "maxUnavailable": "100%" }), false),
+        (3, "pdb", json!({ "minAvailable": 0 }), true),
+        (3, "pdb", json!({ "minAvailable": 1 }), true),
+        (3, "pdb", json!({ "minAvailable": "51%" }), false),
+        (5, "pdb", json!({ "minAvailable": "51%" }), true),
+        (5, "pdb", json!({ "minAvailable": "51%", "maxUnavailable": 1 }), false),
+        (3, "updateStrategy", rolling(json!(3)), true),
+        (3, "updateStrategy", rolling(json!("100%")), true),
+        (3, "updateStrategy", rolling(json!(1)), false),
+        (3, "updateStrategy", json!({ "rollingUpdate": { "partition": 2 } }), false),
+        (3, "updateStrategy", json!({ "type": "OnDelete", "rollingUpdate": null }), false),
+        (3, "updateStrategy", json!({ "rollingUpdate": null }), false),
+        (3, "updateStrategy", json!({ "type": "Recreate" }), true),
+        (3, "readinessProbe", json!({ "enabled": false }), true),
+    ] {
+        let values = json!({ "replicaCount": members, name: setting });
+        match helm.render(&folder(), &values) {
+            Ok(_) => assert!(!is_refused, "{values}"),
+            Err(error) => {
+                let names_setting = error.to_string().contains(&format!("{name}."));
+                assert!(is_refused && names_setting, "{values}: {error}");
+            }
+        }
+    }
+}
+
+/// `survivors::rollouts` tests what this probe answers.
+#[test]
+fn the_readiness_probe_holds_a_rollout() -> Result<()> {
+    let Some(helm) = Helm::find() else { return Ok(()) };
+    let members = spec(&helm.render(&folder(), &json!({}))?, "StatefulSet")?;
+    let path = word(&members, "/template/spec/containers/0/readinessProbe/httpGet/path");
+    assert_eq!(path, "/readyz?rollout");
+    Ok(())
+}
+
+#[test]
+fn the_job_gives_up_only_the_stores_of_the_setting() -> Result<()> {
+    let Some(helm) = Helm::find() else { return Ok(()) };
+    for (given_up, flags) in
+        [(json!([]), json!([])), (json!(["7", "default"]), json!(["--give-up", "7,default"]))]
+    {
+        let values = json!({ "stores": [{ "name": "a" }], "giveUpStores": given_up });
+        let job = spec(&helm.render(&folder(), &values)?, "Job")?;
+        assert_eq!(list(&job, "/template/spec/containers/0/args")[4..], *list(&flags, ""));
     }
     Ok(())
 }
