@@ -228,7 +228,8 @@ async fn a_store_that_has_moved_gets_its_newest_file() {
     let second = if first == "n0" { "n1" } else { "n0" };
     let stores = |member: &str| root.path().join(member).join("stores");
     t(&lost).put("k", "old").await.unwrap();
-    saved(&stores(first).join("t.16"), 2).await;
+    let old_file = saved(&stores(first).join("t.16"), 2).await;
+    let old_bytes = fs::read(&old_file).unwrap();
     let holders = || {
         let list = fs::read(newest(&stores(first), "catalog-")?).ok()?;
         let list: serde_json::Value = serde_json::from_slice(&list).ok()?;
@@ -243,6 +244,9 @@ async fn a_store_that_has_moved_gets_its_newest_file() {
     t(&lost).put("k", "new").await.unwrap();
     saved(&stores(second).join("t.16"), 3).await;
     lost.shutdown().await;
+    // The operator has copied the first member's directory before its file expired.
+    fs::create_dir_all(old_file.parent().unwrap()).unwrap();
+    fs::write(old_file, old_bytes).unwrap();
 
     let restore = format!("store restore {}", root.path().display());
     let new = Cluster::advertised(1, |_| {}).await;

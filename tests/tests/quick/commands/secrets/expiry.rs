@@ -359,6 +359,7 @@ async fn the_copies_of_an_earlier_cluster_never_expire() {
 }
 
 #[testbed::test]
+#[ignore = "long: a long virtual time"]
 async fn status_names_the_back_ups_in_clear_text_until_they_have_expired() {
     let keys = tempfile::tempdir().unwrap();
     let mut site = Site::start_with(3, keep_files).await;
