@@ -111,14 +111,23 @@ pub type Answer = (MetadataMap, StatusResponse);
 /// Fails if no endpoint answers.
 pub async fn find(connection: &Connection) -> Result<Cluster, Failure> {
     let client = connection.client().await?;
-    let mut list = member_list(&client).await?;
+    let list = member_list(&client).await?;
+    Ok(ask_all(connection, &client, list).await)
+}
+
+/// Asks each member of `list` for its state, with the login of `client`.
+pub async fn ask_all(
+    connection: &Connection,
+    client: &Client,
+    mut list: pb::MemberListResponse,
+) -> Cluster {
     let cluster_id = list.header.as_ref().map_or(0, |header| header.cluster_id);
     // The servers sort members by id. Sort by name instead, which is easier for people to read.
     list.members.sort_by(|left, right| left.name.cmp(&right.name));
-    let answers = list.members.iter().map(|member| ask_member(connection, &client, member));
-    let (mut answers, alarms) = join(join_all(answers), alarms(&client)).await;
+    let answers = list.members.iter().map(|member| ask_member(connection, client, member));
+    let (mut answers, alarms) = join(join_all(answers), alarms(client)).await;
     if answers.iter().any(Result::is_err) {
-        ask_endpoints(connection, &client, &list.members, &mut answers).await;
+        ask_endpoints(connection, client, &list.members, &mut answers).await;
     }
     for answer in &mut answers {
         let header = answer.as_ref().ok().and_then(|(_, status)| status.header.as_ref());
@@ -150,7 +159,7 @@ pub async fn find(connection: &Connection) -> Result<Cluster, Failure> {
         }
         found
     };
-    Ok(Cluster { cluster_id, members: list.members.iter().zip(answers).map(describe).collect() })
+    Cluster { cluster_id, members: list.members.iter().zip(answers).map(describe).collect() }
 }
 
 /// Says what can keep a cluster from answering. Empty if its members report nothing.
@@ -209,10 +218,10 @@ async fn knows_leader(connection: &Connection, url: &str) -> Option<bool> {
 }
 
 /// Groups the endpoints that answer by their cluster. Returns the id and the endpoints of each
-/// cluster.
-pub async fn clusters(connection: &Connection) -> Vec<(u64, Vec<&str>)> {
+/// cluster. Only an endpoint that refuses the token of `client` needs another login.
+pub async fn clusters<'a>(connection: &'a Connection, client: &Client) -> Vec<(u64, Vec<&'a str>)> {
     let lists = connection.endpoints().iter().map(|url| async move {
-        let client = connection.client_of(vec![url.clone()], MEMBER_TIMEOUT).await.ok()?;
+        let client = connection.member_client(client, vec![url.clone()]).await.ok()?;
         Some((url, member_list(&client).await.ok()?))
     });
     let mut clusters = BTreeMap::<_, Vec<&str>>::new();

@@ -15,7 +15,7 @@ use conclave_api::conclave::v1 as pb;
 use conclave_api::grpc::health::v1::{HealthCheckRequest, health_client::HealthClient};
 use conclave_client::Error;
 use conclave_console::problems::{Seen, from_outside, sentence};
-use futures::future::{join_all, try_join3};
+use futures::future::{join_all, join3};
 use serde::Serialize;
 
 use crate::top::{fleet, shown};
@@ -97,12 +97,14 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let connection = Connection::of(arguments)?;
     let format = Format::of(arguments)?;
     let (found, clusters, answer) = block_on(async {
-        let fleet = async { Ok::<_, Failure>(fleet(&connection.client().await?, true).await) };
-        let clusters = async { Ok(members::clusters(&connection).await) };
-        match try_join3(members::find(&connection), clusters, fleet).await {
-            Err(error) => Err(explain_silence(error, &connection, arguments).await),
-            answers => answers,
-        }
+        let client = connection.client().await?;
+        // This call logs in, and the others use its token.
+        let list = match members::member_list(&client).await {
+            Ok(list) => list,
+            Err(error) => return Err(explain_silence(error.into(), &connection, arguments).await),
+        };
+        let found = members::ask_all(&connection, &client, list);
+        Ok(join3(found, members::clusters(&connection, &client), fleet(&client, true)).await)
     })?;
     let seen = Seen {
         store: arguments.named_store(),

@@ -102,10 +102,12 @@ async fn a_command_with_a_slow_login_logs_in_once() {
 #[testbed::test]
 async fn a_command_asks_the_other_members_with_the_token_that_it_has() {
     let cluster = with_users(3).await;
-    let line = format!("status --endpoints={} --user=root:secret", cluster.endpoint(0));
+    let endpoints = [0, 1, 2].map(|member| cluster.endpoint(member)).join(",");
+    let line = format!("status --endpoints={endpoints} --user=root:secret");
     let status = conclave(&line).await;
     assert_eq!(status.code, 0, "{status:?}");
-    assert_eq!([logins(&cluster, 1).await, logins(&cluster, 2).await], [0, 0]);
+    let counts = futures::future::join_all((0..3).map(|member| logins(&cluster, member))).await;
+    assert_eq!(counts.iter().sum::<u32>(), 1, "{counts:?}");
     cluster.shutdown().await;
 }
 
