@@ -65,7 +65,8 @@ pub(crate) fn run(args: &Args, node: &Path) -> Result<()> {
     let mut variables = Variables::from([("CONCLAVE_BIN", path::absolute(node)?.into())]);
     variables.extend(args.engine.map(|engine| (Engine::VARIABLE, engine.name().into())));
     let is_wanted = |name: &str| faults.iter().any(|fault| name == format!("{SCENARIOS}{fault}"));
-    let selection = Selection { tiers: &[Tier::Long], part: None, is_wanted: &is_wanted };
+    let selection =
+        Selection { tiers: &[Tier::Long], part: None, target: Some("long"), is_wanted: &is_wanted };
     let has_passed = faults.is_empty() || test::run_selected("cluster", &selection, &variables)?;
     walk(&clients, node, args.engine)?;
     ensure!(has_passed, "a scenario has failed");
@@ -101,7 +102,7 @@ pub(crate) fn optimised_node() -> Result<PathBuf> {
 
 /// Lists the fault scenarios whose names contain `wanted`.
 fn fault_scenarios(wanted: &str) -> Result<Vec<String>> {
-    let mut scenarios = test::names(SCENARIOS, &[Tier::Long])?;
+    let mut scenarios = test::names("long", SCENARIOS, &[Tier::Long])?;
     scenarios.retain(|name| name.contains(wanted));
     Ok(scenarios)
 }
@@ -109,7 +110,7 @@ fn fault_scenarios(wanted: &str) -> Result<Vec<String>> {
 /// Lists the tests of `conclave-client` against servers. A filter for `client::` would also match
 /// other modules, such as `plain_client`.
 fn tests_of_client() -> Result<Vec<String>> {
-    let names = test::names("conclave-tests/quick client::", &[Tier::Quick, Tier::Long])?;
+    let names = test::names("quick", "conclave-tests/quick client::", &[Tier::Quick, Tier::Long])?;
     Ok(names.iter().map(|name| format!("client::{name}")).collect())
 }
 

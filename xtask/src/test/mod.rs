@@ -56,6 +56,8 @@ enum Wanted {
 pub(crate) struct Selection<'a> {
     pub(crate) tiers: &'a [Tier],
     pub(crate) part: Option<Part>,
+    /// The only program that has wanted tests, such as `long`. `None` builds all programs.
+    pub(crate) target: Option<&'a str>,
     /// Judges a test by its full name, such as `conclave-kv/lib keymap::tests::…`.
     pub(crate) is_wanted: &'a (dyn Fn(&str) -> bool + Sync),
 }
@@ -92,7 +94,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         (None | Some(Wanted::Quick), _) => (&[Tier::Quick], "quick".to_owned()),
     };
     let is_wanted = |name: &str| words.is_empty() || words.iter().any(|word| name.contains(word));
-    let selection = Selection { tiers, part: args.part, is_wanted: &is_wanted };
+    let selection = Selection { tiers, part: args.part, target: None, is_wanted: &is_wanted };
     let has_passed = run_selected(&label, &selection, &Variables::new())?;
     Ok(if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
@@ -143,10 +145,13 @@ fn fill_quick(queue: &Queue<'_>, selection: &Selection<'_>, metadata: &Metadata)
     Ok(())
 }
 
-/// Builds all programs, and then adds the selected tests. Some long tests build an example, and
+/// Builds the programs, and then adds the selected tests. Some long tests build an example, and
 /// their cargo would have to wait for a build that still runs.
 fn fill_any(queue: &Queue<'_>, selection: &Selection<'_>, metadata: &Metadata) -> Result<()> {
-    let programs = all_programs(metadata)?;
+    let programs = match selection.target {
+        Some(target) => programs_named(target)?,
+        None => all_programs(metadata)?,
+    };
     if selection.has(&Tier::Long, DOCTESTS, "") {
         queue.add_cargo(DOCTESTS, "test --workspace --doc --no-fail-fast --quiet");
     }
@@ -154,7 +159,7 @@ fn fill_any(queue: &Queue<'_>, selection: &Selection<'_>, metadata: &Metadata) -
     for program in &programs {
         for tier in selection.tiers {
             let tests = selection.of(program, metadata, tier)?;
-            if *tier == Tier::Long && Part::of(&program.name(), "") == Part::SEARCHES {
+            if *tier == Tier::Long && parts::is_search(&program.name()) {
                 has_searches |= !tests.is_empty();
             } else {
                 queue.add(program, tier, &tests);
@@ -186,13 +191,26 @@ fn all_programs(metadata: &Metadata) -> Result<Vec<Program>> {
     Ok(programs.into_values().collect())
 }
 
-/// The tests of these tiers whose full names begin with `start`, without this start.
-pub(crate) fn names(start: &str, tiers: &[Tier]) -> Result<Vec<String>> {
+/// Builds only the test programs with this name, such as `long`.
+fn programs_named(target: &str) -> Result<Vec<Program>> {
+    let mut found = Vec::new();
+    programs::build(&format!("--workspace --test {target}"), |program| {
+        found.push(program);
+        Ok(())
+    })?;
+    Ok(found)
+}
+
+/// The tests of the program `target` whose full names begin with `start`, without this start.
+pub(crate) fn names(target: &str, start: &str, tiers: &[Tier]) -> Result<Vec<String>> {
     let metadata = Metadata::read()?;
     let mut names = Vec::new();
-    for (tier, program, test) in tiers::all(&all_programs(&metadata)?, &metadata)? {
-        if tier.is_some_and(|tier| tiers.contains(&tier)) {
-            names.extend(format!("{program} {test}").strip_prefix(start).map(str::to_owned));
+    for program in programs_named(target)? {
+        for (test, tier) in tiers::of(&program, &metadata)? {
+            if tier.is_some_and(|tier| tiers.contains(&tier)) {
+                let name = format!("{} {test}", program.name());
+                names.extend(name.strip_prefix(start).map(str::to_owned));
+            }
         }
     }
     Ok(names)

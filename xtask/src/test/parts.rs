@@ -24,7 +24,7 @@ impl Part {
     /// The part of a long test. It depends only on the names, so a failed test is still in its part
     /// after other tests have been added.
     pub(crate) fn of(program: &str, test: &str) -> Part {
-        if SEARCHES.contains(&program) { Part::SEARCHES } else { Part(2 + checksum(test) % 3) }
+        if is_search(program) { Part::SEARCHES } else { Part(2 + checksum(test) % 3) }
     }
 
     pub(crate) fn number(self) -> u64 {
@@ -45,6 +45,11 @@ impl FromStr for Part {
         let found = Part::ALL.into_iter().find(|part| part.to_string() == text);
         found.ok_or_else(|| format!("the parts are 1 to {}", Part::ALL.len()))
     }
+}
+
+/// Whether the long tests of a program are searches, which run in an optimised build.
+pub(super) fn is_search(program: &str) -> bool {
+    SEARCHES.contains(&program)
 }
 
 /// A number that spreads tests by their names. It is the same on every machine.
