@@ -9,13 +9,13 @@
 //! - the authority of one store has signed that of another;
 //! - `default` is open beside a domain.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use conclave_api::conclave::v1::planned_change::Change;
 
 use super::preview::{self, Refused};
-use crate::{Choice, DEFAULT, DEFAULT_NAME, Proof, Reader, store_below};
+use crate::{Choice, DEFAULT, DEFAULT_NAME, Proof, Reader, State, Store, Tombstone, store_below};
 
 /// Connections that use a store in the same way. Members send this message to each other.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, prost::Message)]
@@ -51,8 +51,8 @@ pub struct Clients {
 pub struct Changes<'a> {
     /// The changes, in their order.
     pub list: &'a [Change],
-    /// A file can be old. So it must not bring back even the clients of a purged store, which a
-    /// typed command can.
+    /// A file can be old. So it must not bring back even the clients of a deleted or purged store,
+    /// which a typed command can.
     pub is_from_file: bool,
     /// The clients at work on all members.
     pub clients: &'a [Clients],
@@ -74,9 +74,9 @@ pub enum Harm {
     MovedTo(String),
     /// Clients that mean another store, and are refused now, would reach `default`.
     Strays,
-    /// This name has a tombstone, and its clients would get in again.
+    /// The clients with this name have left, and would get in again.
     NameReturns(String),
-    /// An authority of a purged store would admit its clients again.
+    /// An authority of a deleted or purged store would admit its clients again.
     AuthorityReturns,
     /// An authority of the store has signed one of the store with this name. That store would get
     /// all clients of the signed authority.
@@ -113,7 +113,7 @@ impl Harmed {
             Harm::MovedTo(other) => format!("would lose {clients} to the store {other}"),
             Harm::Strays => format!("would get {clients} that must stay out"),
             Harm::NameReturns(name) => format!("would admit the former client {name:?} again"),
-            Harm::AuthorityReturns => "would admit the clients of a purged store again".to_owned(),
+            Harm::AuthorityReturns => "would admit the clients of a former store again".to_owned(),
             Harm::Above(other) => {
                 format!("would have an authority that has signed the authority of {other}")
             }
@@ -133,7 +133,7 @@ impl Harmed {
             }
             Harm::Strays => "first stop these clients, or run `conclave store close-default`",
             Harm::NameReturns(_) | Harm::AuthorityReturns => {
-                "leave this client out, or free it with `conclave store release ID`"
+                "leave this client out, or free a tombstone with `conclave store release ID`"
             }
             Harm::Above(_) => "give each store the authority that signs only its own clients",
             Harm::OpenBesideDomain => {
@@ -251,21 +251,35 @@ impl Changes<'_> {
         (serves && catalog.lets_in(proof, &store)).then_some(store)
     }
 
-    /// The stores that would get a name or an authority with a tombstone. The catalog itself
-    /// refuses a revoked authority.
+    /// The stores that would get a former client. The catalog itself refuses a revoked authority.
     fn returning_clients(&self, before: &Reader, after: &Reader) -> Vec<(String, Harm)> {
+        let before = &before.shared.read().catalog;
+        let after = &after.shared.read().catalog;
+        // A purged store leaves tombstones, and a deleted one still has its names and authorities.
+        let is_former = |tombstone: Option<&Tombstone>, owners: Vec<&Arc<Store>>| {
+            let are_deleted = owners.iter().all(|store| store.state() == State::Deleted);
+            match tombstone {
+                Some(tombstone) => tombstone.is_revoked || self.is_from_file,
+                None => self.is_from_file && !owners.is_empty() && are_deleted,
+            }
+        };
         let mut found = Vec::new();
-        let tombstones = before.tombstones();
-        let (before, after) = (&before.shared.read().catalog, &after.shared.read().catalog);
-        for tombstone in tombstones.iter().filter(|gone| gone.is_revoked || self.is_from_file) {
-            let name = &tombstone.client_name;
-            for store in after.listing(name) {
-                if before.listing(name).all(|earlier| earlier.group != store.group) {
+        for store in after.stores.values() {
+            for name in &store.client_names {
+                let owners = Vec::from_iter(before.listing(name));
+                let is_new = owners.iter().all(|owner| owner.group != store.group);
+                if is_new && is_former(before.tombstones.names.get(name), owners) {
                     found.push((store.name.clone(), Harm::NameReturns(name.clone())));
                 }
             }
-            let owner = after.owners.get(&tombstone.key).and_then(|group| after.stores.get(group));
-            found.extend(owner.map(|store| (store.name.clone(), Harm::AuthorityReturns)));
+        }
+        for (key, group) in &after.owners {
+            let owner = before.owners.get(key);
+            let owners = Vec::from_iter(owner.and_then(|owner| before.stores.get(owner)));
+            if owner != Some(group) && is_former(before.tombstones.keys.get(key), owners) {
+                let store = after.stores.get(group);
+                found.extend(store.map(|store| (store.name.clone(), Harm::AuthorityReturns)));
+            }
         }
         found
     }

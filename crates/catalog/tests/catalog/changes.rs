@@ -76,7 +76,8 @@ fn clients(line: &str) -> Clients {
 
 /// - `shop` has the authorities `k1` and `k2`, and is the home of `events`.
 /// - `apps` lists the names `app` and `job`, and has revoked `old` and the authority `k8`.
-/// - `open` is not protected, and `etcd` is deleted.
+/// - `open` is not protected.
+/// - `etcd` is deleted. It has the name `was` and the authority `k7`.
 /// - `gone` is purged. It had the name `left` and the authority `k9`.
 fn cluster() -> Catalog {
     let mut catalog = Catalog::with_nodes(1);
@@ -87,7 +88,7 @@ fn cluster() -> Catalog {
         "set apps names=app,job,old ca=k8",
         "set apps names=app,job revoke=k8",
         "set open",
-        "set etcd",
+        "set etcd names=was ca=k7",
         "set gone names=left ca=k9",
     ];
     for line in lines {
@@ -188,6 +189,10 @@ fn a_former_client_does_not_return() {
         ("create gone names=left", "", "gone NameReturns(left)"),
         ("create gone ca=k9", "", "gone AuthorityReturns"),
         ("create gone", "", ""),
+        ("create etcd; set etcd names=was", "", "etcd NameReturns(was)"),
+        ("create etcd; set etcd ca=k7", "", "etcd AuthorityReturns"),
+        ("undelete etcd", "", ""),
+        ("create more names=app", "", ""),
     ];
     let catalog = cluster();
     for (changes, typed, from_file) in cases {
