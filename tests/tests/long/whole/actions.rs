@@ -24,6 +24,9 @@ pub(crate) enum Action {
     UndeleteOrPurge,
     RotateOrRevoke,
     ChangeSetting,
+    EditFile,
+    ApplyOldFile,
+    VaryFlags,
     ChangeKeys,
     ChangeHome,
     ToggleUser,
@@ -69,6 +72,9 @@ pub(crate) const WEIGHTS: &[(Action, usize)] = &[
     (UndeleteOrPurge, 3),
     (RotateOrRevoke, 4),
     (ChangeSetting, 3),
+    (EditFile, 4),
+    (ApplyOldFile, 6),
+    (VaryFlags, 1),
     (ChangeKeys, 2),
     (ChangeHome, 4),
     (ToggleUser, 3),
@@ -134,6 +140,9 @@ impl Operator {
             UndeleteOrPurge => self.undelete_or_purge(at).await,
             RotateOrRevoke => self.rotate_or_revoke(store).await,
             ChangeSetting => self.change_setting(store).await,
+            EditFile => Box::pin(self.edit_file(at)).await,
+            ApplyOldFile => Box::pin(self.apply_old_file(at)).await,
+            VaryFlags => Box::pin(self.vary_flags(at)).await,
             ChangeKeys => {
                 let owner = self.one_in(2).then_some(store);
                 self.change_keys(at, owner).await
@@ -212,16 +221,34 @@ impl Operator {
         self.add(Store { name, cluster: at, credentials, ..Store::default() }).await
     }
 
+    /// Whether a standby follows this store.
+    pub(crate) fn is_source(&self, index: usize) -> bool {
+        self.stores.iter().any(|other| other.source == Some(index) && other.state != State::Purged)
+    }
+
+    /// Deletes a store that is in use. After the refusal, stops the tenant or gives it up.
     pub(crate) async fn delete(&mut self, index: usize) -> Result<()> {
-        if self
-            .stores
-            .iter()
-            .any(|other| other.source == Some(index) && other.state != State::Purged)
-        {
+        if self.is_source(index) {
             return Ok(());
         }
-        let Store { cluster, ref name, .. } = self.stores[index];
-        self.insist(cluster, &format!("store delete {name}")).await?;
+        let Store { cluster, ref name, ref credentials, .. } = self.stores[index];
+        let mut words = format!("store delete {name}");
+        let give_up = format!("--give-up={name}");
+        // The clients of a silent member cause only a warning.
+        if !credentials.is_empty() && self.clusters[cluster].was_calm_at(elapsed()) {
+            self.await_work(index).await;
+            let said = self.dare(cluster, &words).await?;
+            ensure!(
+                !said.is_ok() && said.text.contains(&give_up),
+                "check access: a tenant at work loses its store: {said:?}"
+            );
+        }
+        if self.one_in(2) {
+            self.stop_user(index);
+        } else {
+            words += &format!(" {give_up}");
+        }
+        self.insist(cluster, &words).await?;
         self.stop_user(index);
         self.stores[index].state = State::Deleted;
         Ok(())
@@ -249,7 +276,7 @@ impl Operator {
         Ok(())
     }
 
-    async fn rotate_or_revoke(&mut self, index: usize) -> Result<()> {
+    pub(crate) async fn rotate_or_revoke(&mut self, index: usize) -> Result<()> {
         let new = self.new_path();
         let Store { cluster, ref name, ref credentials, .. } = self.stores[index];
         if let [_, newer] = &credentials[..] {

@@ -36,9 +36,11 @@ pub(crate) fn has_replicas(shown: &Value) -> bool {
     all.len() == 3 && all.iter().filter(|replica| replica["arriving"] == true).count() <= 1
 }
 
-/// The report of a gap in the archive stays for an hour, and its remedy is to do nothing.
+/// The report of a gap in the archive stays for an hour, and its remedy is to do nothing. The
+/// operator also keeps the back-ups from the time before the encryption.
 pub(crate) fn is_well(status: &Said) -> bool {
-    let is_past = |problem: &Value| problem["kind"] == "archive-gap";
+    let is_past =
+        |problem: &Value| matches!(problem["kind"].as_str(), Some("archive-gap" | "backup-clear"));
     status.json["problems"].as_array().is_some_and(|all| all.iter().all(is_past))
 }
 
@@ -78,6 +80,7 @@ impl Operator {
         }
         self.check_files(at)?;
         self.check_wishes(at).await?;
+        self.clusters[at].check_revoked_names().await?;
         self.check_viewer(at).await?;
         self.clusters[at].check_certificates().await?;
         self.check_credentials(at).await
@@ -321,7 +324,9 @@ impl Operator {
         (0..self.stores.len()).for_each(|index| self.stop_user(index));
         for &at in &self.running {
             for index in self.stores_in(at, State::Active) {
-                self.clusters[at].run(&format!("store delete {}", self.stores[index].name)).await;
+                self.clusters[at]
+                    .repeat(&format!("store delete {}", self.stores[index].name))
+                    .await;
             }
             for shown in self.clusters[at].stores().await? {
                 let purge = format!("store purge {}", shown["id"]);

@@ -20,7 +20,10 @@ use serde_json::Value;
 use testbed::{Process, Speed, Work, set_speed, until};
 use xtask::server::Ports;
 
-use crate::whole::secrets::{add_user, delete_user};
+use crate::whole::{
+    secrets::{add_user, delete_user},
+    stores_file::StoresFile,
+};
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 pub(crate) const MEMORY_BYTES: usize = 128 << 20;
@@ -41,6 +44,11 @@ pub(crate) struct Cluster {
     /// What `conclave node` has set, by the node and the field of `node list`.
     pub(crate) wishes: BTreeMap<(usize, &'static str), Value>,
     pub(crate) old_folders: Vec<PathBuf>,
+    pub(crate) old_files: Vec<StoresFile>,
+    /// The names of clients that the operator has taken away from a store.
+    pub(crate) revoked_names: BTreeSet<String>,
+    /// Further flags of single nodes, by their names.
+    pub(crate) flags: BTreeMap<String, String>,
     pub(crate) has_recipients: bool,
     /// The back-ups and the objects of the archive that have no clear text.
     pub(crate) checked_files: BTreeSet<PathBuf>,
@@ -110,6 +118,9 @@ impl Cluster {
             damaged: None,
             wishes: BTreeMap::new(),
             old_folders: Vec::new(),
+            old_files: Vec::new(),
+            revoked_names: BTreeSet::new(),
+            flags: BTreeMap::new(),
             has_recipients: false,
             checked_files: BTreeSet::new(),
             damaged_backups: BTreeSet::new(),
@@ -149,9 +160,10 @@ impl Cluster {
         let flags = format!(
             "--archive-url={} --archive-interval={}s --snapshot-count=20 \
              --snapshot-catchup-entries=10 --corrupt-check-time=30s --memory-limit={MEMORY_BYTES} \
-             --balance-after=30s {flags}",
+             --balance-after=30s {} {flags}",
             self.archive(),
             self.archive_interval.as_secs(),
+            self.flags.get(&self.names[node]).map_or("", String::as_str),
         );
         secured::start_node(
             &self.names[node],

@@ -37,13 +37,10 @@ const RUN: &[(Action, &str, &[&str])] = &[
     (ChangePlacement, "chores", &["node stop-moves", "node resume-moves"]),
     (ChangePlacement, "chores", &["store export", "store diff"]),
     (HostGuest, "chores", &["store compact"]),
+    (EditFile, "stores_file", &["store apply"]),
     (ChangeEntrance, "chores", &["upgrade finish", "store domain"]),
     (ChangeEntrance, "chores", &["store close-default", "store open-default"]),
-    (
-        HostGuest,
-        "chores",
-        &["store apply", "put", "import", "del", "store release", "archive erase"],
-    ),
+    (HostGuest, "chores", &["put", "import", "del", "store release", "archive erase"]),
 ];
 
 /// The commands without an action, after the reason.

@@ -7,7 +7,8 @@
 //! runs some real commands, with right or wrong arguments, and is sometimes interrupted. At the end
 //! of the round, the fault ends, and the clusters are compared with a model.
 //!
-//! The operator is careless. It gives no flag for safety, uses old copies of the cluster's folder,
+//! The operator is careless. It gives no flag for safety, uses old copies of the cluster's folder
+//! and of its file of stores, deletes stores that are in use, gives the members different flags,
 //! and believes each exit code 0. Whenever status says that all is well, it may destroy any disk.
 //!
 //! Some actions are *drills*: the operator keeps a fault in place or restarts the nodes, and checks
@@ -16,12 +17,14 @@
 //! Each failure names one of these checks:
 //!
 //! - `durability`: An acknowledged write stays, unless a command has said that it discards it.
+//!   History stays for as long as any member promises it.
 //! - `commands`: A command that exits with 0 has done what it says. A command that fails has
 //!   changed nothing, or finishes when it is repeated. A dry run predicts the real run. A remedy
-//!   runs as it is printed. A refusal is one line.
+//!   runs as it is printed. A refusal is one line. A setting that a file omits stays.
 //! - `safety`: No stop or removal that the cluster allows costs a store its quorum.
 //! - `access`: A credential opens exactly the stores that the model lists, also after a start. No
-//!   rewind or restore brings a deleted user back. A replaced node serves nothing.
+//!   rewind or restore brings a deleted user back. A replaced node serves nothing. No tenant at
+//!   work loses its store without `--give-up`. No old file admits a former or a revoked client.
 //! - `secrets`: No back-up and no object of the archive has clear text of a store with recipients,
 //!   or is readable by everybody. The machine of a pool gets no data of other stores.
 //! - `order`: Revisions never fall, and under one `cluster_id` terms do not. No watch skips an
@@ -55,6 +58,7 @@ mod commands;
 mod drills;
 mod dry_runs;
 mod faults;
+mod flags;
 mod folders;
 mod go_client;
 mod greed;
@@ -75,6 +79,7 @@ mod safety;
 mod secrets;
 mod service;
 mod sickness;
+mod stores_file;
 mod tenants;
 
 use std::{env, process::Command, time::Duration};
