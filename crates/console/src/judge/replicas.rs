@@ -9,6 +9,8 @@ use super::{Case, Kind, View};
 
 /// A disk hangs if it has not answered for this long.
 const STALL_SECONDS: u64 = 5;
+/// The problems of a member that say why its replica of `default` takes no part.
+const ABSENCES: [Kind; 4] = [Kind::NoLeader, Kind::Silent, Kind::NotStarted, Kind::Unreported];
 
 impl View {
     /// The voters that this member does not reach, or that report a damage in `all`.
@@ -90,8 +92,9 @@ impl Case<'_> {
 
     pub(super) fn quorum(&mut self) {
         let views = self.views;
-        // Every member has a replica of `default`, so the problems of the members say what is wrong.
-        let is_explained = self.store.id == DEFAULT.0 && !self.reports.members.is_empty();
+        // Every member has a replica of `default`, so a member's problem says what is wrong.
+        let is_explained = self.store.id == DEFAULT.0
+            && self.verdict.problems.iter().any(|found| ABSENCES.contains(&found.kind));
         if is_electing(views) {
             let cause = "The replicas have not elected a leader, so writes fail.";
             let remedy = "Check that the members reach each other's peer URLs, and see their logs.";

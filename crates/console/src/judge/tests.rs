@@ -369,6 +369,9 @@ fn default_has_one_problem_for_its_quota_and_none_for_a_member_that_is_down() {
         all.stores.extend([store(DEFAULT.0, |all| replica(&mut all[0]).missing_replicas = 1)]);
     });
     assert_only(&found, &["Member n3 does not answer"]);
+    // All members answer, so nothing else says why the store is unwell.
+    let found = with(|all| replica(&mut all[0]).missing_replicas = 1, &[]);
+    assert_only(&found, &["(missing-replicas)"]);
 }
 
 #[test]

@@ -20,13 +20,15 @@ async fn the_state_of_a_healthy_member_has_no_problem() {
     let state = &member["state"];
     for (field, value) in [
         ("leader_id", json!("10")),
-        ("size_bytes", json!("4096")),
         ("revision", json!("2")),
         ("keys", json!("1")),
         ("lag", json!("1")),
     ] {
         assert_eq!(state[field], value, "{field} in {state}");
     }
+    // The quota counts the one key, and not the 4,096 bytes that the backend gives for its files.
+    let size_bytes: u64 = state["size_bytes"].as_str().unwrap().parse().unwrap();
+    assert!((1..4_096).contains(&size_bytes), "{state}");
     assert!(state["connections"].as_u64() >= Some(1), "{state}");
     running.fake.raft.lock().unwrap().leader = None;
     eventually(async || {
