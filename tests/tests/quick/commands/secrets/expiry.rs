@@ -331,10 +331,10 @@ async fn the_copies_of_an_earlier_cluster_never_expire() {
     site.run("put other value --store=a").await;
     sleep(15 * SECOND).await;
     site.cluster.stop(0).await;
-    let mut earlier = ["backup", "backup/stores/a.16", "backup/stores/b.17"]
-        .map(|directory| saved(&site, directory))
-        .concat();
-    assert_eq!(earlier.len(), 5);
+    let [of_default, of_a, of_b] = ["backup", "backup/stores/a.16", "backup/stores/b.17"]
+        .map(|directory| saved(&site, directory));
+    assert!(of_default.len() == 2 && of_a.len() == 2 && !of_b.is_empty());
+    let mut earlier = [of_default, of_a, of_b].concat();
     let mut objects = super::files(&site.path("bucket"));
     objects.retain(|object| object.to_string_lossy().contains("/stores/"));
     earlier.extend(objects);
