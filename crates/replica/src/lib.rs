@@ -43,8 +43,9 @@ pub use log_batch::{LogBatch, Logged};
 pub use room::Room;
 pub use schedule::{Length, Schedule, Turn};
 pub use shell::{
-    AddError, Answerer, BarrierError, DestroyError, Fatal, GroupEnd, GroupSetup, Handle, Prepared,
-    Responder, Role, SetupError, Shell, ShellConfig, ShellObserver, boot_time,
+    AddError, Answerer, BarrierError, CallError, CallFuture, DestroyError, Fatal, GroupClient,
+    GroupEnd, GroupSetup, Handle, NoSuchGroup, Prepared, QueryError, Responder, Role, SetupError,
+    Shell, ShellConfig, ShellObserver, boot_time,
 };
 pub use snapshot::{
     ArrivedPiece, PieceRequest, Served, SnapshotReceiver, SnapshotServer, SnapshotTransfers,

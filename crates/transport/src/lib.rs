@@ -106,7 +106,8 @@ pub trait Transport: Send + Sync + fmt::Debug {
 }
 
 /// Receives packets from other nodes. The transport's tasks call the receiver, so the receiver must
-/// not block for long.
+/// not block for long. It can call `tokio::spawn`. If it panics, the packets of this call are lost,
+/// and later packets still arrive.
 pub trait Inbound: Send + Sync + fmt::Debug {
     /// Handles packets that arrived together from one node, in order. All packets of a call have
     /// used the same lane.

@@ -7,6 +7,7 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     fmt,
+    panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,
     time::Duration,
 };
@@ -14,7 +15,7 @@ use std::{
 use conclave_consensus::NodeId;
 use conclave_platform::thread::{self, Condvar, JoinHandle};
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::{runtime::Handle, time::Instant};
 
 use crate::{
     Inbound, Lane, LaneStats, Packet, PeerStats, QueueBounds, Transport, TransportStats,
@@ -48,7 +49,7 @@ struct Hub {
 
 #[derive(Default)]
 struct State {
-    nodes: BTreeMap<NodeId, Arc<dyn Inbound>>,
+    nodes: BTreeMap<NodeId, Arc<Receiver>>,
     links: BTreeMap<(NodeId, NodeId), Link>,
     /// The routes between the nodes. The lane is the first part of the key, so that the network's
     /// thread serves all consensus lanes before the bulk lanes.
@@ -69,7 +70,24 @@ struct Route {
 /// The receiver, the sender's id, and the packets to deliver. The network's thread collects
 /// deliveries while it holds the network's lock, and calls the receivers after it has released the
 /// lock.
-type Delivery = (Arc<dyn Inbound>, NodeId, Vec<Packet>);
+type Delivery = (Arc<Receiver>, NodeId, Vec<Packet>);
+
+/// A node's [`Inbound`], and the runtime in which the node has joined.
+struct Receiver {
+    inbound: Arc<dyn Inbound>,
+    runtime: Option<Handle>,
+}
+
+impl Receiver {
+    /// Calls the `Inbound` as a task of the TCP transport would. A panic must not end the network's
+    /// thread, because no node would get a packet again.
+    fn receive(&self, from: NodeId, packets: Vec<Packet>) {
+        let _runtime = self.runtime.as_ref().map(Handle::enter);
+        if catch_unwind(AssertUnwindSafe(|| self.inbound.receive(from, packets))).is_err() {
+            tracing::error!(%from, "the receiver of packets panicked: these packets are lost");
+        }
+    }
+}
 
 impl MemoryNetwork {
     /// Creates a network without nodes. Its queues have the same limits as the queues of the TCP
@@ -94,8 +112,10 @@ impl MemoryNetwork {
     }
 
     /// Connects a node. If another node has already joined with this id, the new node replaces it.
+    /// `inbound` runs in the context of the caller's tokio runtime, if the caller has one.
     pub fn join(&self, node: NodeId, inbound: Arc<dyn Inbound>) -> MemoryTransport {
-        self.0.hub.state.lock().nodes.insert(node, inbound);
+        let receiver = Receiver { inbound, runtime: Handle::try_current().ok() };
+        self.0.hub.state.lock().nodes.insert(node, Arc::new(receiver));
         MemoryTransport { node, network: self.clone() }
     }
 
@@ -142,7 +162,7 @@ impl Drop for Wire {
         if let Some(JoinHandle::System(carrier)) = self.carrier.lock().take()
             && carrier.thread().id() != std::thread::current().id()
         {
-            // An error means that an `Inbound` panicked. The panic has already been printed.
+            // A panic of the thread has already been printed.
             let _ = carrier.join();
         }
     }
@@ -168,8 +188,8 @@ impl Hub {
                     }
                 }
             }
-            for (inbound, from, packets) in deliveries.drain(..) {
-                inbound.receive(from, packets);
+            for (receiver, from, packets) in deliveries.drain(..) {
+                receiver.receive(from, packets);
             }
         }
     }
@@ -181,7 +201,7 @@ impl State {
         let mut next: Option<Instant> = None;
         for ((_, from, to), route) in &mut self.routes {
             let link = self.links.get(&(*from, *to)).copied().unwrap_or_default();
-            let Some(inbound) = self.nodes.get(to).filter(|_| !link.cut) else {
+            let Some(receiver) = self.nodes.get(to).filter(|_| !link.cut) else {
                 route.lose();
                 continue;
             };
@@ -198,7 +218,7 @@ impl State {
             if !due.is_empty() {
                 route.counters.received_packets.add(due.len() as u64);
                 route.counters.reads.add(1);
-                deliveries.push((Arc::clone(inbound), *from, due));
+                deliveries.push((Arc::clone(receiver), *from, due));
             }
         }
         next

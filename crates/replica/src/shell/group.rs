@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::{
-    GroupEnd, GroupSetup, backlog::Backlog, clock, reach::Reaches, reads::ReadGate,
-    unapplied::Unapplied, window::Window,
+    GroupEnd, GroupSetup, backlog::Backlog, clock, group_client::Service, reach::Reaches,
+    reads::ReadGate, unapplied::Unapplied, window::Window,
 };
 
 /// The leader of a group, as far as this node knows.
@@ -60,6 +60,8 @@ pub(super) struct Group {
     /// The committed membership at the last applied slot.
     membership: watch::Sender<Membership>,
     end: watch::Sender<Option<GroupEnd>>,
+    /// Present while the replica is open for the clients of the group.
+    service: Mutex<Option<Arc<Service>>>,
     /// Counts the unanswered proposals of the group. Each proposal holds a clone of this
     /// `Arc`, and so adds one to the reference count.
     pub(super) proposals: Arc<()>,
@@ -96,6 +98,7 @@ impl Group {
             newest_membership: Mutex::new(status.config),
             membership: watch::Sender::new(setup.state.config.clone()),
             end: watch::Sender::new(None),
+            service: Mutex::default(),
             proposals: Arc::new(()),
         }
     }
@@ -117,6 +120,27 @@ impl Group {
             }
             is_first
         });
+        // The query function is the user's code, so drop it outside the lock.
+        let service = self.service.lock().take();
+        drop(service);
+    }
+
+    /// Opens the replica for clients. Returns false if the group has ended.
+    pub(super) fn open(&self, service: Service) -> bool {
+        let mut open = self.service.lock();
+        let is_running = self.end.borrow().is_none();
+        if is_running {
+            *open = Some(Arc::new(service));
+        }
+        is_running
+    }
+
+    pub(super) fn service(&self) -> Option<Arc<Service>> {
+        self.service.lock().clone()
+    }
+
+    pub(super) fn leader(&self) -> Option<NodeId> {
+        self.role.borrow().leader
     }
 
     pub(super) async fn ended(&self) -> GroupEnd {

@@ -28,6 +28,7 @@ mod ending;
 mod fatal;
 mod greetings;
 mod group;
+mod group_client;
 mod handle;
 mod known_groups;
 mod lifecycle;
@@ -55,6 +56,7 @@ pub use self::{
     ending::GroupEnd,
     fatal::Fatal,
     group::Role,
+    group_client::{CallError, CallFuture, GroupClient, NoSuchGroup, QueryError},
     handle::Handle,
     lifecycle::{AddError, DestroyError},
     reads::BarrierError,

@@ -114,6 +114,9 @@ pub(super) struct Shared {
     pub(super) greetings: OnceLock<Greetings>,
     pub(super) log: OnceLock<Arc<dyn LogStore>>,
     pub(super) transport: OnceLock<Arc<dyn Transport>>,
+    /// The runtime of the host's task.
+    pub(super) runtime: OnceLock<tokio::runtime::Handle>,
+    is_closed: AtomicBool,
     pub(super) fatal: watch::Sender<Option<Fatal>>,
 }
 
@@ -224,11 +227,13 @@ impl Shared {
             waiters: Waiters::new(config.host.node, config.host.epoch, config.proposals_max),
             counters: Mutex::default(),
             observer: config.observer.clone(),
-            calls: Calls::new(answerer),
+            calls: Calls::new(config.host.epoch, answerer),
             vitals: Vitals::default(),
             greetings: OnceLock::new(),
             log: OnceLock::new(),
             transport: OnceLock::new(),
+            runtime: OnceLock::new(),
+            is_closed: AtomicBool::new(false),
             fatal: watch::Sender::new(None),
         };
         for setup in groups {
@@ -343,7 +348,12 @@ impl Shared {
         self.catchups.clear();
     }
 
+    pub(super) fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Relaxed)
+    }
+
     pub(super) fn close(&self) {
+        self.is_closed.store(true, Ordering::Relaxed);
         self.inbox.close();
         self.logs.close();
         self.applies.close();
@@ -370,7 +380,7 @@ impl Inbound for Inlet {
             greetings.receive(shared, from, &mut packets);
         }
         reach::receive(shared, from, &mut packets);
-        shared.calls.receive(from, &mut packets, transport);
+        shared.calls.receive(shared, from, &mut packets, transport);
         if packets.is_empty() {
             return;
         }

@@ -49,7 +49,8 @@ impl Prepared {
 
     /// Starts the threads, and runs the host as a task on `runtime`. If possible, pass the
     /// transport's runtime, so that one thread can receive a peer's message and send the answer.
-    /// The tasks of this runtime must not block, because that would delay heartbeats.
+    /// The tasks of this runtime must not block, because that would delay heartbeats. The
+    /// [`Answerer`] runs in the context of this runtime.
     ///
     /// # Errors
     /// If the operating system cannot start a thread, if the log cannot be written, or if the data
@@ -71,6 +72,7 @@ impl Prepared {
         }
         // `set` cannot fail here, because only this method sets these values, and it runs only
         // once.
+        let _ = shared.runtime.set(runtime.clone());
         let _ = shared.transport.set(transport);
         let _ = shared.log.set(Arc::clone(&log));
         let mut host = Host::new(config.host);

@@ -10,7 +10,7 @@ use conclave_consensus::{GroupId, NodeId, Time};
 use conclave_storage::scheduling::Progress;
 use parking_lot::Mutex;
 
-use super::{Handle, checkpoint, clock, group::Group};
+use super::{Handle, calls::Purpose, checkpoint, clock, group::Group};
 
 #[derive(Debug, Default)]
 pub(super) struct Vitals {
@@ -98,7 +98,7 @@ impl Handle {
     pub async fn ask_in_bulk(&self, node: NodeId, question: Bytes) -> Option<Bytes> {
         let transport = self.shared.transport();
         let send = |packets: &mut Vec<_>| transport.send_in_bulk(node, packets);
-        self.shared.calls.ask_by(None, node, question, send).await
+        self.shared.calls.ask_by(Purpose::Answerer, None, node, question, send).await
     }
 
     /// The bytes of the largest write of the log that has begun or ended since the last call.

@@ -3,12 +3,13 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use conclave_consensus::{GroupId, Membership, NodeId, ReplicaId};
-use conclave_replica::{Answerer, Responder};
+use conclave_consensus::{Epoch, GroupId, Membership, NodeId, ReplicaId};
+use conclave_replica::{Answerer, Prepared, Responder, ShellConfig};
+use conclave_storage::MemoryLog;
 use conclave_transport::MemoryNetwork;
 use parking_lot::Mutex;
 
-use crate::fixture::{Node, start_one, until, within};
+use crate::fixture::{Node, add, start_one, until, within};
 
 /// Stores requests without answering them.
 #[derive(Debug, Default)]
@@ -75,4 +76,65 @@ async fn unanswered_requests_are_limited_for_each_group() {
             .await,
     );
     until(|| !kept.0.lock().is_empty()).await;
+}
+
+/// Answers in a task, with the request. Panics for an empty request.
+#[derive(Debug)]
+struct Echo;
+
+impl Answerer for Echo {
+    fn answer(&self, _: NodeId, question: Bytes, respond: Responder) {
+        assert!(!question.is_empty(), "the answerer is broken");
+        tokio::spawn(async move { respond.send(question) });
+    }
+}
+
+// The next two tests run in real time, because all threads of the testbed are inside its runtime.
+
+#[test]
+fn an_answerer_can_start_tasks_even_if_its_node_was_started_outside_the_runtime() {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let network = MemoryNetwork::new();
+    let shells = [1, 2].map(NodeId).map(|node| {
+        let config = ShellConfig::of(node, Epoch(1));
+        let prepared = Prepared::new(config, Vec::new(), Some(Arc::new(Echo)));
+        let transport = Arc::new(network.join(node, prepared.inbound()));
+        prepared.start(Arc::new(MemoryLog::default()), transport, runtime.handle()).unwrap()
+    });
+    let answer = runtime.block_on(within(shells[0].handle().ask(NodeId(2), "hello".into())));
+    assert_eq!(answer, Some("hello".into()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_panic_of_an_answerer_costs_only_its_request() {
+    let network = MemoryNetwork::new();
+    let members = Membership::of_voters([1, 2].map(|n| (ReplicaId(n), NodeId(n))));
+    let [asker, _other] = [1, 2]
+        .map(|n| start_one(&network, n, ReplicaId(n), &members, &|_| {}, Some(Arc::new(Echo))));
+    let answer = tokio::select! {
+        biased;
+        _ = asker.handle.ask(NodeId(2), Bytes::new()) => panic!("the broken request has an answer"),
+        answer = within(asker.handle.ask(NodeId(2), "hello".into())) => answer,
+    };
+    assert_eq!(answer, Some("hello".into()));
+    assert_eq!(add(&asker.handle, 1).await, Ok(1));
+}
+
+#[testbed::test]
+async fn a_restarted_node_ignores_the_answers_to_its_earlier_run() {
+    let network = MemoryNetwork::new();
+    let (earlier, _other, kept) = pair(&network);
+    drop(tokio::time::timeout(Duration::ZERO, earlier.handle.ask(NodeId(2), "old".into())).await);
+    until(|| kept.0.lock().len() == 1).await;
+    drop(earlier);
+
+    let members = Membership::of_voters([1, 2].map(|n| (ReplicaId(n), NodeId(n))));
+    let restarted = |config: &mut ShellConfig| config.host.epoch = Epoch(2);
+    let later = start_one(&network, 1, ReplicaId(1), &members, &restarted, None);
+    let answering = async {
+        until(|| kept.0.lock().len() == 2).await;
+        kept.0.lock().drain(..).for_each(|(_, question, respond)| respond.send(question));
+    };
+    let (answer, ()) = tokio::join!(later.handle.ask(NodeId(2), "new".into()), answering);
+    assert_eq!(answer, Some("new".into()));
 }

@@ -11,6 +11,7 @@ mod backlog;
 mod calls;
 mod checkpoints;
 mod fixture;
+mod group_clients;
 mod groups;
 mod isolation;
 mod joining;

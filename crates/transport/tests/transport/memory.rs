@@ -6,7 +6,9 @@ use std::{
 };
 
 use conclave_consensus::NodeId;
-use conclave_transport::{Link, MemoryNetwork, MemoryTransport, Transport, TransportStats};
+use conclave_transport::{
+    Inbound, Link, MemoryNetwork, MemoryTransport, Packet, Transport, TransportStats,
+};
 
 use crate::{
     conformance::{self, BULK, CONSENSUS, Mesh, ONE, TWO},
@@ -104,4 +106,27 @@ fn a_node_that_left_gets_no_packets_until_it_joins_again() {
     inbox.take_when(|_| true);
     mesh.node(ONE).0.send(TWO, &mut vec![request(2)]);
     inbox.take_when(|received| received.last() == Some(&(ONE, request(2))));
+}
+
+/// Passes each batch on in a task, and then panics.
+#[derive(Debug)]
+struct Careless(Arc<Inbox>);
+
+impl Inbound for Careless {
+    fn receive(&self, from: NodeId, packets: Vec<Packet>) {
+        let inbox = Arc::clone(&self.0);
+        tokio::spawn(async move { inbox.receive(from, packets) });
+        panic!("the receiver is broken");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_receiver_can_start_tasks_and_its_panic_does_not_end_the_network() {
+    let mesh = MemoryMesh::new();
+    let inbox = Inbox::new();
+    let _transport = mesh.network.join(TWO, Arc::new(Careless(Arc::clone(&inbox))));
+    for id in 1..=2 {
+        mesh.node(ONE).0.send(TWO, &mut vec![request(id)]);
+        assert_eq!(inbox.take(1), [(ONE, request(id))]);
+    }
 }
