@@ -8,6 +8,7 @@ use std::{
     fs::{self, File},
     io::{self, BufRead as _, BufReader},
     path::Path,
+    sync::Arc,
 };
 
 use conclave_platform::task::spawn_blocking;
@@ -128,11 +129,15 @@ impl<S: State> Node<S> {
     pub async fn back_up(&self, path: impl AsRef<Path>) -> Result<(), BackupError> {
         let path = path.as_ref().to_owned();
         self.barrier().await?;
-        let writing = if let Some(image) = self.inner.reader.copy() {
-            spawn_blocking(move || image().map_err(BackupError::State)?.write(&path))
+        let form = self.inner.form;
+        let writing = if form.is_machine() {
+            let reader = Arc::clone(&self.inner.reader);
+            spawn_blocking(move || {
+                let image = reader.image().expect("a state in memory has an image");
+                image.map_err(BackupError::State)?.write(&path)
+            })
         } else {
             let source = self.snapshot().await?;
-            let form = self.inner.form;
             spawn_blocking(move || snapshot_file::write(&path, form, source).map(drop))
         };
         writing.await.map_err(|why| BackupError::State(SaveError::new(why.to_string())))?

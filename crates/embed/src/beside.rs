@@ -319,7 +319,7 @@ mod tests {
     use super::*;
     use crate::{
         Engine, OnDisk, claim::Claim, identity::Assignment, once::Calls, replicated::Replicated,
-        roster::Roster, state::Form, verdict::Verdict,
+        roster::Roster, state::Form,
     };
 
     #[test]
@@ -336,13 +336,11 @@ mod tests {
                     Ok(old.unwrap_or_default())
                 }))
             });
-            let verdict = Verdict::default();
-            let purpose = Purpose::Resume;
-            let site = Site { directory, generation, assignment: &assignment, purpose, verdict };
+            let site = Site::new(directory, generation, &assignment, Purpose::Resume);
             let opened = state.adapter().open(&site).unwrap();
             let saved = opened.saved.clone();
-            let claim = Claim::lock(directory).unwrap();
-            let (machine, access) = Replicated::new(opened, site.verdict, Calls::new(1, 1), claim);
+            let claim = Claim::lock(directory, Arc::default()).unwrap();
+            let (machine, access) = Replicated::new(opened, &site, Calls::new(1, 1), claim);
             let list =
                 move || access.reader.read(|reader| reader.read(|map| map.list("")).unwrap());
             OpenedMachine { machine: Box::new(machine), saved, contents: Box::new(list) }

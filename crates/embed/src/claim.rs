@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use conclave_platform::task::spawn_blocking;
 use conclave_storage::DirectoryLock;
 use tokio::time::timeout;
 
@@ -45,7 +46,7 @@ fn claims() -> MutexGuard<'static, Vec<Known>> {
 pub(crate) struct Claim {
     _lock: DirectoryLock,
     /// Comes after the lock, so that it is dropped after the lock.
-    held: Arc<()>,
+    _held: Arc<()>,
 }
 
 /// Shows that the program still has the node, or still waits for its start.
@@ -69,18 +70,25 @@ impl Claim {
             known.owner.strong_count() == 0 && (known.directory == absolute || has_port)
         };
         let _ = timeout(LEAVING_MAX, poll_until(|| !claims().iter().any(is_in_the_way))).await;
-        let claim = Self::lock(directory)?;
         let alive = Arc::new(());
-        let held = Arc::downgrade(&claim.held);
-        let owner = Arc::downgrade(&alive);
-        let port = port.map(str::to_owned);
-        claims().push(Known { directory: absolute, port, owner, held: Weak::clone(&held) });
-        Ok((claim, Owner { _alive: alive, held }))
+        let held = Arc::new(());
+        // If the caller drops this future, the thread below still takes the lock. The next start
+        // must wait for that thread, so the claim is listed first.
+        claims().push(Known {
+            directory: absolute,
+            port: port.map(str::to_owned),
+            owner: Arc::downgrade(&alive),
+            held: Arc::downgrade(&held),
+        });
+        let owner = Owner { _alive: alive, held: Arc::downgrade(&held) };
+        let directory = directory.to_owned();
+        let locking = spawn_blocking(move || Self::lock(&directory, held));
+        Ok((locking.await.map_err(|why| StartError::Threads(why.into()))??, owner))
     }
 
-    pub(crate) fn lock(directory: &Path) -> Result<Arc<Self>, StartError> {
+    pub(crate) fn lock(directory: &Path, held: Arc<()>) -> Result<Arc<Self>, StartError> {
         match DirectoryLock::acquire(directory) {
-            Ok(lock) => Ok(Arc::new(Self { _lock: lock, held: Arc::new(()) })),
+            Ok(lock) => Ok(Arc::new(Self { _lock: lock, _held: held })),
             Err(why) if why.kind() == io::ErrorKind::ResourceBusy => {
                 Err(StartError::InUse(directory.to_owned()))
             }

@@ -21,6 +21,7 @@ use tokio::time::{sleep, timeout};
 use crate::{
     StartError,
     identity::{Assignment, Identity},
+    metrics::Count,
     upkeep::GROUP,
 };
 
@@ -49,6 +50,8 @@ pub(crate) struct Disk {
     pub(crate) log: Arc<Wal>,
     /// The number of times that the node has started.
     pub(crate) epoch: Epoch,
+    /// `Wal::stats` has this count too, but blocks while a write hangs.
+    pub(crate) syncs: Arc<Count>,
 }
 
 impl Disk {
@@ -73,14 +76,17 @@ impl Disk {
             disk => disk.map_err(|why| unusable(directory, why))?,
         };
         let log_id = assignment.group ^ identity.node.rotate_left(32);
-        let options = WalOptions { log_id, segment_bytes: SEGMENT_BYTES, ..WalOptions::default() };
+        let syncs = Arc::new(Count::default());
+        let observer = Some(Arc::clone(&syncs) as _);
+        let options =
+            WalOptions { log_id, segment_bytes: SEGMENT_BYTES, observer, ..WalOptions::default() };
         let log = Arc::new(Wal::open(disk, options)?);
         // A node that has lost its log has forgotten its votes, so it must not start.
         if !is_new && log.state(HOST_GROUP).meta.is_empty() {
             return Err(StartError::LogMissing(directory.to_owned()));
         }
         let epoch = begin_epoch(log.as_ref(), assignment.group, NodeId(identity.node))?;
-        Ok(Self { log, epoch })
+        Ok(Self { log, epoch, syncs })
     }
 
     /// The generation of the state to which the log belongs.

@@ -24,6 +24,7 @@ use crate::{
     beside::Beside,
     commands::Typed,
     disk::machine_directory,
+    gate::Gate,
     machine::encode,
     state::{Adapter, Closable, Form, Opened, Site},
     verdict::Verdict,
@@ -140,8 +141,9 @@ impl<F: FileMachine> Adapter<Self> for InFile<F> {
     fn open(self: Box<Self>, site: &Site<'_>) -> Result<Opened<Self>, StartError> {
         let directory = machine_directory(site.directory)?;
         let (codec, to_reply) = Typed::pair(Some(ReplyFormat::SERDE));
-        let machine =
-            FileState::<F>::open(&directory, site.generation, to_reply, site.verdict.clone())?;
+        let verdict = site.verdict.clone();
+        let gate = Arc::clone(&site.gate);
+        let machine = FileState::<F>::open(&directory, site.generation, to_reply, verdict, gate)?;
         let reader = Closable::new(machine.file(), |file: &SharedFile<F>, read| {
             let Ok(file) = file.lock() else { return };
             // A panic of one caller must not poison the lock, because that would stop the node.
@@ -174,8 +176,14 @@ pub fn check_file_machine<F: FileMachine, T: PartialEq + fmt::Debug + 'static>(
     let commands = commands.expect("the commands can be encoded");
     state_machine(directory, &commands, |directory, generation| {
         let to_reply = |reply: F::Reply| rmp_serde::to_vec(&reply).unwrap_or_default().into();
-        let machine =
-            FileState::<F>::open(directory, generation, Box::new(to_reply), Verdict::default());
+        let gate = Arc::new(Gate::new(Form::InFile));
+        let machine = FileState::<F>::open(
+            directory,
+            generation,
+            Box::new(to_reply),
+            Verdict::default(),
+            gate,
+        );
         let machine = machine.unwrap_or_else(|why| panic!("the file must open: {why}"));
         let file = machine.file();
         let lock = move || {

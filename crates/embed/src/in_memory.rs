@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// Maximum number of entries that the node applies while it holds the lock on the state. After this
-/// many entries, the node releases the lock, so that readers can run.
+/// many entries, the node releases the lock, so that `read_local` can run.
 const SLICE_ENTRIES: usize = 64;
 /// Estimated overhead of an entry in bytes, on top of its command. The node uses the estimate to
 /// decide when to save the state.
@@ -118,9 +118,11 @@ impl<M: Machine> Reader<M> for Value<M> {
         }
     }
 
-    fn copy(&self) -> Option<Box<dyn FnOnce() -> Result<Image, SaveError> + Send>> {
+    fn image(&self) -> Option<Result<Image, SaveError>> {
         let clone = self.machine.read().ok().map(|machine| machine.clone());
-        Some(Box::new(move || Image::of(&clone.ok_or(SaveError::new("`apply` has panicked"))?)))
+        Some(
+            clone.ok_or(SaveError::new("`apply` has panicked")).and_then(|clone| Image::of(&clone)),
+        )
     }
 
     fn take_digest(&self) {

@@ -19,7 +19,7 @@ use tokio::{sync::watch, task::JoinSet};
 use crate::{
     Builder, Failure, Node, StartError, State,
     claim::{Claim, Owner},
-    digests::compare,
+    digests::{Digests, compare},
     disk::{Disk, unusable},
     door::{Door, FirstState, Live},
     first_state::{self, Origin},
@@ -30,7 +30,7 @@ use crate::{
     progress::{Contacts, Reports},
     replicated::{Access, Replicated},
     running::{Connections, Network, Running},
-    state::{Adapter, Opened, Purpose, Site},
+    state::{Adapter, Purpose, Site},
     upkeep::{GROUP, Upkeep},
     verdict::Verdict,
 };
@@ -56,16 +56,12 @@ pub(crate) async fn launch<S: State>(
     claim: Arc<Claim>,
 ) -> Result<Launched<S>, StartError> {
     let directory = &builder.directory;
-    let verdict = Verdict::default();
-    let (own, assignment, disk, opened) = open(&builder, adapter, origin, &claim, &verdict).await?;
+    let Open { own, assignment, disk, saved, digests, replicated, access } =
+        open(&builder, adapter, origin, &claim).await?;
+    let Access { codec, reader } = access;
     // A node with a checkpoint needs the file only for other nodes, so damage must not stop it.
     let fingerprint =
         assignment.founded_from.or_else(|| Some(first_state::read(directory).ok()??.fingerprint()));
-    let saved = opened.saved.clone();
-    let digests = opened.digests.clone();
-    let calls = Calls::new(own.0, disk.epoch.0);
-    let (replicated, Access { codec, reader }) =
-        Replicated::new(opened, verdict.clone(), calls, Arc::clone(&claim));
     let shared = Arc::clone(&replicated.shared);
     let setup = boot(&builder, own, &assignment, &disk, saved, replicated)?;
 
@@ -107,7 +103,7 @@ pub(crate) async fn launch<S: State>(
     };
     let mut tasks = JoinSet::new();
     spawn_in(&mut tasks, upkeep.run());
-    spawn_in(&mut tasks, watch_for_failure(handle, verdict, failure.clone()));
+    spawn_in(&mut tasks, watch_for_failure(handle, shared.verdict.clone(), failure.clone()));
     spawn_in(&mut tasks, reporting);
     if let Some(digests) = digests {
         let connector = Arc::clone(&builder.connector);
@@ -135,10 +131,22 @@ pub(crate) async fn launch<S: State>(
         group,
         limits,
         reports,
+        log_syncs: disk.syncs,
         failure,
         running: Mutex::default(),
     };
     Ok(Launched { inner, running })
+}
+
+/// The log and the state of a node whose threads do not run yet.
+struct Open<S: State> {
+    own: NodeId,
+    assignment: Assignment,
+    disk: Disk,
+    saved: Option<SnapshotMeta>,
+    digests: Option<Arc<Digests>>,
+    replicated: Replicated,
+    access: Access<S>,
 }
 
 /// Opens the log and the state. If the node does not belong to a group yet, first finds one.
@@ -147,8 +155,7 @@ async fn open<S: State>(
     adapter: Box<dyn Adapter<S>>,
     origin: Origin,
     claim: &Arc<Claim>,
-    verdict: &Verdict,
-) -> Result<(NodeId, Assignment, Disk, Opened<S>), StartError> {
+) -> Result<Open<S>, StartError> {
     let directory = &builder.directory;
     let mut identity = Identity::open(directory, &builder.address)?;
     identity.check(directory, &builder.address, builder.engine)?;
@@ -183,9 +190,7 @@ async fn open<S: State>(
         }
     };
     let disk = Disk::open(directory, &identity, &assignment, is_new).await?;
-    let generation = disk.generation();
-    let site =
-        Site { directory, generation, assignment: &assignment, purpose, verdict: verdict.clone() };
+    let site = Site::new(directory, disk.generation(), &assignment, purpose);
     let opened = adapter.open(&site)?;
     if let (Purpose::Plant(_), Some(planted)) = (&site.purpose, &opened.saved) {
         disk.log.append(&[(GROUP, vec![LogOp::Reset(Box::new(planted.clone()))])])?;
@@ -197,7 +202,11 @@ async fn open<S: State>(
         identity.assignment = Some(assignment.clone());
         identity.write(directory).map_err(|why| unusable(directory, why))?;
     }
-    Ok((own, assignment, disk, opened))
+    let saved = opened.saved.clone();
+    let digests = opened.digests.clone();
+    let calls = Calls::new(own.0, disk.epoch.0);
+    let (replicated, access) = Replicated::new(opened, &site, calls, Arc::clone(claim));
+    Ok(Open { own, assignment, disk, saved, digests, replicated, access })
 }
 
 /// Checks that the directory and the given peers belong to the same group. `members` are the

@@ -21,6 +21,7 @@ mod engine;
 mod entry;
 mod error;
 mod first_state;
+mod gate;
 mod hand_over;
 mod identity;
 mod in_file;

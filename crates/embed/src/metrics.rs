@@ -3,7 +3,10 @@
 use std::{
     fmt,
     sync::atomic::{AtomicU64, Ordering::Relaxed},
+    time::Duration,
 };
+
+use conclave_storage::WalObserver;
 
 use crate::{Node, RequestError, State, upkeep::GROUP};
 
@@ -71,7 +74,8 @@ fn write_metric(
 }
 
 impl<S: State> Node<S> {
-    /// The figures of this node. The call waits for no other node, and works after a failure too.
+    /// The figures of this node. The call waits for no other node and for no disk. It works after
+    /// a failure too.
     #[must_use]
     pub fn metrics(&self) -> Metrics {
         let counts = &self.inner.shared.counts;
@@ -90,7 +94,6 @@ impl<S: State> Node<S> {
         let members = self.members();
         let role = handle.role(GROUP).map(|role| *role.borrow());
         let host = handle.counters();
-        let log = log.stats();
         Metrics {
             is_running: true,
             has_leader: role.is_some_and(|role| role.leader.is_some()),
@@ -103,8 +106,8 @@ impl<S: State> Node<S> {
             commands_pending: handle.proposals_pending() as u64,
             log_stalled_milliseconds: handle.log_stalled_for().as_millis() as u64,
             leader_changes: host.leader_changes,
-            log_written_bytes: log.bytes,
-            log_syncs: log.syncs,
+            log_written_bytes: log.written_bytes(),
+            log_syncs: self.inner.log_syncs.value(),
             snapshots_failed: host.fetches_failed,
             snapshot_received_bytes: host.fetched_bytes,
             ..counted
@@ -122,6 +125,12 @@ impl Count {
 
     fn value(&self) -> u64 {
         self.0.load(Relaxed)
+    }
+}
+
+impl WalObserver for Count {
+    fn synced(&self, _: Duration) {
+        self.add();
     }
 }
 

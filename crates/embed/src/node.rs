@@ -19,6 +19,8 @@ use crate::{
     Failure, RequestError, State, Term,
     commands::Codec,
     entry::command_header,
+    gate::Pass,
+    metrics::Count,
     progress::Reports,
     replicated::Shared,
     running::Running,
@@ -45,6 +47,7 @@ pub(crate) struct Inner<S: State> {
     pub(crate) group: u64,
     pub(crate) limits: Limits,
     pub(crate) reports: Reports,
+    pub(crate) log_syncs: Arc<Count>,
     pub(crate) failure: watch::Sender<Option<Failure>>,
     /// `None` after the shutdown.
     pub(crate) running: Mutex<Option<Running>>,
@@ -191,18 +194,34 @@ impl<S: State> Node<S> {
     /// Reads the state. The state contains the effect of every command that any node has
     /// acknowledged before this call. Any node can serve reads.
     ///
-    /// The closure `read` must return quickly, because this node applies no command while the
-    /// closure runs.
+    /// While the node applies commands or syncs its file, the call waits without blocking its
+    /// thread. The closure `read` then runs on the caller's thread. It must return quickly, because
+    /// this node applies no command meanwhile.
     ///
     /// # Errors
-    /// [`RequestError::Unavailable`] if no leader answers within the time limit, and
-    /// [`RequestError::Stopped`] if the node has stopped.
+    /// [`RequestError::Unavailable`] if no leader answers within the time limit, or if the state
+    /// stays busy that long. [`RequestError::Stopped`] if the node has stopped.
     pub async fn read<T>(&self, read: impl FnOnce(&S::View) -> T) -> Result<T, RequestError> {
-        let outcome = self.barrier().await.and_then(|()| self.read_local(read));
+        let outcome = self.enter_after_barrier().await.and_then(|_pass| self.visit(read));
         let counts = &self.inner.shared.counts;
         let count = if outcome.is_ok() { &counts.reads_succeeded } else { &counts.reads_failed };
         count.add();
         outcome
+    }
+
+    async fn enter_after_barrier(&self) -> Result<Pass<'_>, RequestError> {
+        let until = Instant::now() + self.inner.limits.request_timeout;
+        self.barrier().await?;
+        timeout_at(until, self.enter()).await.unwrap_or(Err(RequestError::Unavailable))
+    }
+
+    /// Waits until [`visit`](Self::visit) would not block.
+    async fn enter(&self) -> Result<Pass<'_>, RequestError> {
+        tokio::select! {
+            biased;
+            pass = self.inner.shared.gate.enter() => Ok(pass),
+            why = self.failed() => Err(RequestError::Stopped(why)),
+        }
     }
 
     /// Waits until this node has applied every command that was acknowledged before the call.
@@ -226,10 +245,18 @@ impl<S: State> Node<S> {
     /// Reads the state of this node without asking the group, so the state can be stale. The method
     /// works even while the group has no leader.
     ///
+    /// The call blocks its thread while the node applies a command or syncs its file. If that can
+    /// be slow, let async code call `wait_until(|state| Some(…))` instead.
+    ///
     /// # Errors
     /// [`RequestError::Stopped`] if the state machine has panicked, or cannot read a command. A
     /// state on disk gives this error after the shutdown too.
     pub fn read_local<T>(&self, read: impl FnOnce(&S::View) -> T) -> Result<T, RequestError> {
+        let _pass = self.inner.shared.gate.enter_blocking();
+        self.visit(read)
+    }
+
+    fn visit<T>(&self, read: impl FnOnce(&S::View) -> T) -> Result<T, RequestError> {
         self.inner.reader.read(read).ok_or_else(|| {
             let verdict = &self.inner.shared.verdict;
             let stopped = self.inner.failure.borrow().clone();
@@ -253,7 +280,7 @@ impl<S: State> Node<S> {
         let mut changes = self.inner.shared.changes.subscribe();
         loop {
             self.handle()?;
-            if let Some(found) = self.read_local(&mut check)? {
+            if let Some(found) = self.enter().await.and_then(|_pass| self.visit(&mut check))? {
                 return Ok(found);
             }
             tokio::select! {
@@ -296,7 +323,8 @@ impl<S: State> Node<S> {
             tracing::debug!("the node stops without a hand-over: {why}");
         }
         if let Some(running) = self.end() {
-            running.stop(|| self.inner.reader.close()).await;
+            let reader = Arc::clone(&self.inner.reader);
+            running.stop(move || reader.close()).await;
         }
     }
 

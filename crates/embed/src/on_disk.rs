@@ -31,6 +31,8 @@ type Open<R> = dyn FnOnce(&Storage) -> Result<(Box<dyn StateMachine>, R), Storag
 /// - Keep all files in [`Storage::directory`] or in [`Storage::store`].
 /// - In an empty directory, begin with the same state on every node. To begin with data, use
 ///   [`Builder::restore`](crate::Builder::restore).
+/// - `read` and `wait_until` wait asynchronously while the machine is in `apply` or `install`. The
+///   job of a checkpoint runs beside the reads, so it must not hold a lock that your reader needs.
 /// - A machine that saves more often than its checkpoints must implement
 ///   [`last_applied`](StateMachine::last_applied). The node then skips the entries that it has.
 pub struct OnDisk<R> {

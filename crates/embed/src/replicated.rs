@@ -23,11 +23,12 @@ use crate::{
     claim::Claim,
     commands::Codec,
     entry::{Content, decode_entry, unreadable},
+    gate::Gate,
     ledger::{CallId, Ledger},
     metrics::Counts,
     once::{Answer, Calls},
     roster::{Roster, RosterChange},
-    state::{Keeper, Opened, Reader, advance, slot_of},
+    state::{Keeper, Opened, Reader, Site, advance, slot_of},
     verdict::Verdict,
 };
 
@@ -37,6 +38,7 @@ pub(crate) struct Shared {
     /// Signals that the state may have changed.
     pub(crate) changes: watch::Sender<()>,
     pub(crate) verdict: Verdict,
+    pub(crate) gate: Arc<Gate>,
     pub(crate) calls: Calls,
     pub(crate) counts: Counts,
     wanted: Mutex<Vec<Wanted>>,
@@ -95,14 +97,15 @@ pub(crate) struct Access<S: State> {
 impl Replicated {
     pub(crate) fn new<S: State>(
         Opened { keeper, saved, ledger, codec, reader, .. }: Opened<S>,
-        verdict: Verdict,
+        site: &Site<'_>,
         calls: Calls,
         claim: Arc<Claim>,
     ) -> (Self, Access<S>) {
         let shared = Arc::new(Shared {
             roster: watch::Sender::new(ledger.roster.clone()),
             changes: watch::Sender::new(()),
-            verdict,
+            verdict: site.verdict.clone(),
+            gate: Arc::clone(&site.gate),
             calls,
             counts: Counts::default(),
             wanted: Mutex::default(),
@@ -194,11 +197,13 @@ impl Replicated {
         let machine = self.keeper.machine_mut();
         let is_awaited = |id| self.owed.contains_key(&id) || waits(id);
         let mut given = Replies::new();
+        let closed = self.shared.gate.close();
         self.shared.verdict.guard(
             || format!("a command in the slots {} to {}", first.slot, last.slot),
             || machine.apply(entries, &is_awaited, &mut given),
         );
         let late = machine.take_late_replies();
+        drop(closed);
         replies.extend(given.into_iter().filter_map(|reply| self.settle(reply)));
         for reply in late.replies {
             let other = self.settle(reply);
@@ -320,7 +325,9 @@ impl StateMachine for Replicated {
     }
 
     fn install(&mut self, meta: &SnapshotMeta) -> Result<(), StateError> {
+        let closed = self.shared.gate.close();
         self.ledger = self.keeper.install_snapshot(meta)?;
+        drop(closed);
         self.at = meta.clone();
         self.skips_to = slot_of(self.keeper.machine());
         self.owed.clear();

@@ -4,11 +4,14 @@ use std::{
     fs, io,
     panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
+    sync::Arc,
 };
 
 use conclave_consensus::{Ballot, Entry, Membership, NodeId, ReplicaId, Slot, SnapshotMeta};
+use conclave_platform::{task::spawn_blocking, thread::block_on};
 use conclave_replica::{boot_group, boot_time};
 use conclave_storage::{SnapshotSource, StateError, StateMachine};
+use tokio::task::JoinError;
 
 use crate::{
     BackupError, Builder, Machine, StartError, State, Term,
@@ -21,7 +24,6 @@ use crate::{
     snapshot_file,
     state::{Adapter, Purpose, Site},
     upkeep::GROUP,
-    verdict::Verdict,
 };
 
 /// Maximum number of entries that a state machine gets in one call.
@@ -48,17 +50,21 @@ impl Builder {
     /// # Errors
     /// If the directory is in use, has no data of this node, or cannot be read by this program.
     pub async fn rescue<M: Machine>(self, machine: M) -> Result<Rescued<M>, StartError> {
-        let Replayed { access, position, .. } = self.replay(machine.adapter(), None).await?;
-        let state = access.reader.read(M::clone).expect("no command has failed");
-        Ok(Rescued { state, position })
+        let adapter = machine.adapter();
+        let rescue = |builder: &Self, claim| {
+            let Replayed { access, position, .. } = builder.replay(adapter, None, claim)?;
+            let state = access.reader.read(M::clone).expect("no command has failed");
+            Ok(Rescued { state, position })
+        };
+        self.run_with_claim(rescue).await
     }
 
     /// Like [`rescue`](Self::rescue), for every kind of state. Writes the state to the file
     /// `backup`, for [`restore`](Self::restore).
     ///
     /// The method applies the log to a temporary copy of a state on disk. It makes this copy beside
-    /// `backup`, and needs free space there for up to three times the size of the state. The method
-    /// blocks its thread meanwhile.
+    /// `backup`, and needs free space there for up to three times the size of the state. The work
+    /// runs on another thread, and continues if you drop the future.
     ///
     /// # Errors
     /// The errors of `rescue`, and [`StartError::FirstState`] if the file cannot be written.
@@ -67,14 +73,38 @@ impl Builder {
         state: S,
         backup: impl AsRef<Path>,
     ) -> Result<Rescued<()>, StartError> {
-        let backup = backup.as_ref();
+        let backup = backup.as_ref().to_owned();
         let adapter = state.adapter();
+        self.run_with_claim(move |builder, claim| builder.write_rescued(adapter, &backup, claim))
+            .await
+    }
+
+    /// Locks the directory of a stopped node, and runs `work` on a thread that may block.
+    async fn run_with_claim<T: Send + 'static>(
+        self,
+        work: impl FnOnce(&Self, Arc<Claim>) -> Result<T, StartError> + Send + 'static,
+    ) -> Result<T, StartError> {
+        let failed = |why: JoinError| StartError::Threads(why.into());
+        let directory = self.directory.clone();
+        if !spawn_blocking(move || Identity::exists(&directory)).await.map_err(failed)? {
+            return Err(self.no_data());
+        }
+        let (claim, _owner) = Claim::take(&self.directory, self.listen_address()).await?;
+        spawn_blocking(move || work(&self, claim)).await.map_err(failed)?
+    }
+
+    fn write_rescued<S: State>(
+        &self,
+        adapter: Box<dyn Adapter<S>>,
+        backup: &Path,
+        claim: Arc<Claim>,
+    ) -> Result<Rescued<()>, StartError> {
         let form = adapter.form();
         let scratch = Scratch::create(draft_path(backup)).map_err(BackupError::file(backup))?;
         let copy = (!form.is_machine()).then(|| scratch.path());
-        let Replayed { mut replicated, access, position } = self.replay(adapter, copy).await?;
-        if let Some(image) = access.reader.copy() {
-            image().map_err(BackupError::State)?.write(backup)?;
+        let Replayed { mut replicated, access, position } = self.replay(adapter, copy, claim)?;
+        if let Some(image) = access.reader.image() {
+            image.map_err(BackupError::State)?.write(backup)?;
         } else {
             let (machine, slot) = replicated.program();
             let source = final_snapshot(machine, slot)?.ok_or_else(|| self.no_data())?;
@@ -86,33 +116,25 @@ impl Builder {
     /// Opens the state, and applies the whole log to it. With `copy`, the state is first copied to
     /// that directory. The log has entries that are not committed, and they must not reach the
     /// node's own files.
-    async fn replay<S: State>(
+    fn replay<S: State>(
         &self,
         adapter: Box<dyn Adapter<S>>,
         copy: Option<&Path>,
+        claim: Arc<Claim>,
     ) -> Result<Replayed<S>, StartError> {
         let directory = &self.directory;
-        if !Identity::exists(directory) {
-            return Err(self.no_data());
-        }
-        let (claim, _owner) = Claim::take(directory, self.listen_address()).await?;
         let identity = Identity::open(directory, &self.address)?;
         let assignment = identity.assignment.as_ref().ok_or_else(|| self.no_data())?;
         adapter.form().check(assignment.form)?;
-        let disk = Disk::open(directory, &identity, assignment, false).await?;
+        let disk = block_on(Disk::open(directory, &identity, assignment, false))?;
         if let Some(copy) = copy {
             for name in STATE_DIRECTORIES.iter().filter(|name| directory.join(name).exists()) {
                 copy_tree(&directory.join(name), &copy.join(name))
                     .map_err(|why| unusable(copy, why))?;
             }
         }
-        let site = Site {
-            directory: copy.unwrap_or(directory),
-            generation: disk.generation(),
-            assignment,
-            purpose: Purpose::Rescue,
-            verdict: Verdict::default(),
-        };
+        let site =
+            Site::new(copy.unwrap_or(directory), disk.generation(), assignment, Purpose::Rescue);
         let opened = adapter.open(&site)?;
         let saved = opened.saved.clone();
         if saved.is_none() && assignment.founded_from.is_some() {
@@ -128,7 +150,7 @@ impl Builder {
             boot.entries.iter().zip(slots).take_while(|(entry, slot)| entry.slot.0 == *slot);
         let entries = &boot.entries[..whole.count()];
         let calls = Calls::new(identity.node, disk.epoch.0);
-        let (mut replicated, access) = Replicated::new(opened, site.verdict, calls, claim);
+        let (mut replicated, access) = Replicated::new(opened, &site, calls, claim);
         apply_all(&mut replicated, entries)?;
         let ballot = entries.iter().map(|entry| entry.ballot).fold(boot.state.ballot, Ballot::max);
         let position = (Term(ballot), replicated.program().1.0);

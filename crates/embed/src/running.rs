@@ -88,7 +88,7 @@ impl Running {
 
     /// Stops everything, and waits until the directory and the port are free. `close_state`
     /// drops the callers' handle of the state.
-    pub(crate) async fn stop(self, close_state: impl FnOnce()) {
+    pub(crate) async fn stop(self, close_state: impl FnOnce() + Send + 'static) {
         let Self { shell, transport, mut tasks, log, directory, lent } = self;
         // This wait ensures that the tasks have dropped their handles of the shell.
         tasks.shutdown().await;
@@ -98,11 +98,18 @@ impl Running {
             tracing::error!("a thread still waits for the disk; its writes were not acknowledged");
         }
         transport.0.shutdown().await;
-        close_state();
-        drop((transport, log));
+        // The last user of a file closes it, which can wait for the disk too.
+        let closing = spawn_blocking(move || {
+            close_state();
+            drop((transport, log));
+        });
         let is_free =
             || lent.as_ref().is_none_or(|(_, owner)| owner.is_released()) && is_closed(&directory);
-        if tokio::time::timeout(STOP_LIMIT, poll_until(is_free)).await.is_err() {
+        let freeing = async {
+            let _ = closing.await;
+            poll_until(is_free).await;
+        };
+        if tokio::time::timeout(STOP_LIMIT, freeing).await.is_err() {
             tracing::error!("a request still uses the data directory");
         }
     }

@@ -15,8 +15,8 @@ use conclave_storage::{Job, SnapshotSink, SnapshotSource, StateError, StateMachi
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    SaveError, StartError, backup::Image, commands::Codec, digests::Digests, identity::Assignment,
-    ledger::Ledger, verdict::Verdict,
+    SaveError, StartError, backup::Image, commands::Codec, digests::Digests, gate::Gate,
+    identity::Assignment, ledger::Ledger, verdict::Verdict,
 };
 
 /// Any error of a program's own storage. The operator `?` converts other errors to this type.
@@ -98,6 +98,19 @@ pub(crate) struct Site<'a> {
     pub(crate) assignment: &'a Assignment,
     pub(crate) purpose: Purpose,
     pub(crate) verdict: Verdict,
+    pub(crate) gate: Arc<Gate>,
+}
+
+impl<'a> Site<'a> {
+    pub(crate) fn new(
+        directory: &'a Path,
+        generation: u64,
+        assignment: &'a Assignment,
+        purpose: Purpose,
+    ) -> Self {
+        let gate = Arc::new(Gate::new(assignment.form));
+        Self { directory, generation, assignment, purpose, verdict: Verdict::default(), gate }
+    }
 }
 
 #[derive(PartialEq)]
@@ -172,9 +185,9 @@ pub(crate) trait Reader<V>: Send + Sync {
     /// Calls `read` once, unless the state is closed or a command has failed in the middle.
     fn visit(&self, read: &mut dyn FnMut(&V));
 
-    /// Clones a state in memory, and returns the function that saves the clone. `None` for the
-    /// other kinds, whose back-up is a snapshot.
-    fn copy(&self) -> Option<Box<dyn FnOnce() -> Result<Image, SaveError> + Send>> {
+    /// Clones a state in memory, and saves the clone. `None` for the other kinds, whose back-up is
+    /// a snapshot.
+    fn image(&self) -> Option<Result<Image, SaveError>> {
         None
     }
 
@@ -218,6 +231,8 @@ impl<R: Send + Sync, V> Reader<V> for Closable<R, V> {
     }
 
     fn close(&self) {
-        *self.reader.write().unwrap_or_else(PoisonError::into_inner) = None;
+        let reader = self.reader.write().unwrap_or_else(PoisonError::into_inner).take();
+        // A file can be slow to close, so the lock is already free.
+        drop(reader);
     }
 }

@@ -17,6 +17,7 @@ use crate::{
     FileMachine, StorageError,
     commands::{ToReply, apply_command},
     disk::{create_directory, damaged, remove_entries, state_error, sync_directory},
+    gate::Gate,
     in_memory::ENTRY_BYTES,
     state::advance,
     verdict::Verdict,
@@ -67,6 +68,8 @@ pub(super) struct FileState<F: FileMachine> {
     directory: PathBuf,
     to_reply: ToReply<F::Reply>,
     verdict: Verdict,
+    /// The caller of `apply` and `install` has closed the gate. The other methods close it.
+    gate: Arc<Gate>,
     /// A copy of the position in `file`, so that a slow reader delays only the next command.
     applied: Slot,
     generation: u64,
@@ -84,6 +87,7 @@ impl<F: FileMachine> FileState<F> {
         generation: u64,
         to_reply: ToReply<F::Reply>,
         verdict: Verdict,
+        gate: Arc<Gate>,
     ) -> Result<Self, StateError> {
         let file = OpenFile::open(directory, generation)?;
         let own = generation.to_string();
@@ -94,6 +98,7 @@ impl<F: FileMachine> FileState<F> {
             directory: directory.to_owned(),
             to_reply,
             verdict,
+            gate,
             generation,
             pending_bytes: 0,
             saving_bytes: None,
@@ -169,10 +174,11 @@ impl<F: FileMachine> StateMachine for FileState<F> {
         if self.saving_bytes.is_some() {
             return None;
         }
+        let _closed = self.gate.close();
         lock(&self.file).ok()?.at = SnapshotMeta { generation: self.generation, ..meta };
         self.applied = meta.slot;
         self.saving_bytes = Some(self.pending_bytes);
-        Some(Box::new(Syncing(self.file())))
+        Some(Box::new(Syncing(self.file(), Arc::clone(&self.gate))))
     }
 
     fn checkpointed(&mut self) {
@@ -181,6 +187,7 @@ impl<F: FileMachine> StateMachine for FileState<F> {
 
     /// The snapshot has the current state, because the file has no older one.
     fn snapshot(&self) -> Option<Box<dyn SnapshotSource>> {
+        let _closed = self.gate.close();
         let file = lock(&self.file).ok()?;
         if file.at.slot == Slot(0) {
             return None;
@@ -219,17 +226,18 @@ impl<F: FileMachine> fmt::Debug for FileState<F> {
     }
 }
 
-struct Syncing<F>(SharedFile<F>);
+struct Syncing<F>(SharedFile<F>, Arc<Gate>);
 
 impl<F: FileMachine> Job for Syncing<F> {
     fn run(self: Box<Self>) -> Result<(), StateError> {
+        let _closed = self.1.close();
         let mut file = lock(&self.0)?;
         let position = file.at.encode();
         file.machine.sync(&position).map_err(failed)
     }
 
     fn again(&self) -> Option<Box<dyn Job>> {
-        Some(Box::new(Self(Arc::clone(&self.0))))
+        Some(Box::new(Self(Arc::clone(&self.0), Arc::clone(&self.1))))
     }
 }
 

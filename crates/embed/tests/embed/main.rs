@@ -22,3 +22,4 @@ mod sqlite;
 mod starting;
 mod tls;
 mod upgrades;
+mod waiting;
