@@ -87,6 +87,7 @@ impl Slots {
 /// text between `{` and `}`. The tag overrides `Hash` and `Colocate`, but not `Pin`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(deny_unknown_fields))]
 pub enum Policy {
     /// The slot of a key depends on all bytes of the key.
     Hash,

@@ -1,5 +1,7 @@
 //! Implements the traits of `serde` by hand for the types that need validation. The other types
 //! derive the traits.
+//!
+//! Each type refuses unknown fields. Otherwise a member with `"wieght": 2` would get the weight 1.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
@@ -70,6 +72,7 @@ impl<'de> Deserialize<'de> for Table {
 
 /// The serialized form of a [`Keyspace`].
 #[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct KeyspaceForm {
     slots: Slots,
     policies: Vec<(Vec<u8>, Policy)>,
@@ -89,8 +92,8 @@ impl TryFrom<KeyspaceForm> for Keyspace {
     }
 }
 
-/// A copy of a large id as a text. JavaScript rounds numbers above 2⁵³, but keeps texts. Readers
-/// that do not know the copy ignore it. Binary formats and CSV have no copy.
+/// A copy of a large id as a text. JavaScript rounds numbers above 2⁵³, but keeps texts. Binary
+/// formats and CSV have no copy.
 #[derive(Default, Serialize)]
 #[serde(transparent)]
 struct ExactId(Option<String>);
@@ -139,7 +142,7 @@ fn unrounded(read: NodeId, exact: Option<NodeId>) -> NodeId {
 
 /// The serialized form of a [`Node`].
 #[derive(Serialize, Deserialize)]
-#[serde(rename = "Node")]
+#[serde(rename = "Node", deny_unknown_fields)]
 pub(crate) struct NodeForm {
     id: NodeId,
     weight: Weight,
@@ -162,7 +165,7 @@ impl From<NodeForm> for Node {
 
 /// The serialized form of a [`Move`].
 #[derive(Serialize, Deserialize)]
-#[serde(rename = "Move")]
+#[serde(rename = "Move", deny_unknown_fields)]
 pub(crate) struct MoveForm {
     slot: Slot,
     from: Option<NodeId>,
@@ -193,6 +196,7 @@ impl From<MoveForm> for Move {
 
 /// The serialized form of a [`Member`]. In formats with named fields, only the name is necessary.
 #[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct MemberForm {
     name: String,
     #[serde(default)]
@@ -228,6 +232,7 @@ impl From<MemberForm> for Member {
 
 /// The serialized form of a [`HashRing`].
 #[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 struct RingForm<N, F> {
     nodes: N,
     former: F,

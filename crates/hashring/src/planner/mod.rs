@@ -146,7 +146,7 @@ impl Default for Slack {
 /// The desired cluster of a plan.
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-#[cfg_attr(feature = "serde", serde(default))]
+#[cfg_attr(feature = "serde", serde(default, deny_unknown_fields))]
 pub struct Cluster {
     /// The members. If a node is in the table but not in this list, the plan moves all its slots to
     /// other nodes.
@@ -169,6 +169,7 @@ impl Cluster {
 /// Why a place changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(deny_unknown_fields))]
 pub enum Reason {
     /// The place was vacant.
     Vacant,

@@ -16,6 +16,7 @@ use super::problem::Problem;
 /// The minimum and maximum load of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(deny_unknown_fields))]
 pub struct Bounds {
     /// The minimum number of slots.
     pub least: u32,

@@ -21,6 +21,7 @@ use crate::table::TableError;
 ///   one extra slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(deny_unknown_fields))]
 pub struct Step {
     /// The version of the table to which the step applies.
     pub version: u64,
@@ -40,7 +41,7 @@ impl Step {
 /// first replicas, because such a slot has no data to copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-#[cfg_attr(feature = "serde", serde(default))]
+#[cfg_attr(feature = "serde", serde(default, deny_unknown_fields))]
 pub struct Throttle {
     /// Maximum number of moves per step, at least 1. Default 64.
     pub moves_max: u32,

@@ -1,8 +1,8 @@
 //! Tests the feature `serde`.
 
 use conclave_hashring::{
-    Cluster, HashRing, Keyspace, Member, Node, NodeId, Plan, Policy, Slot, Slots, Step, Table,
-    Throttle, Weight,
+    Bounds, Cluster, HashRing, Keyspace, Member, Node, NodeId, Plan, Policy, Reason, Slot, Slots,
+    Step, Table, Throttle, Weight,
 };
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
@@ -140,4 +140,60 @@ fn all_rows_of_a_csv_file_have_the_same_columns() {
     check(&moves, "slot,from,to,reason,bytes");
     check(&members, "name,id,weight,zone,draining");
     check(&ids.map(Node::new), "id,weight");
+}
+
+/// Adds an unknown field to each object of the value in turn, and expects an error with its name.
+fn refuses_unknown_fields<T: Serialize + DeserializeOwned>(value: &T) {
+    fn objects(value: &Value, path: String, found: &mut Vec<String>) {
+        match value {
+            Value::Array(all) => all.iter().enumerate().for_each(|(index, inner)| {
+                objects(inner, format!("{path}/{index}"), found);
+            }),
+            Value::Object(all) => {
+                all.iter()
+                    .for_each(|(name, inner)| objects(inner, format!("{path}/{name}"), found));
+                // An object whose only field has a capital letter is the variant of an enum.
+                if !all.keys().all(|name| name.starts_with(char::is_uppercase)) {
+                    found.push(path);
+                }
+            }
+            _ => {}
+        }
+    }
+    let mut paths = Vec::new();
+    objects(&json!(value), String::new(), &mut paths);
+    assert!(!paths.is_empty());
+    for path in paths {
+        let mut changed = json!(value);
+        changed.pointer_mut(&path).unwrap()["stray"] = json!(1);
+        let error = serde_json::from_value::<T>(changed.clone()).err();
+        let error = error.unwrap_or_else(|| panic!("{changed} is accepted")).to_string();
+        assert!(error.contains("unknown field `stray`"), "{error}");
+    }
+}
+
+#[test]
+fn unknown_fields_are_refused_by_name() {
+    for (member, field) in [(json!({"wieght": 2}), "`wieght`"), (json!({"Zone": "z"}), "`Zone`")] {
+        let mut cluster = json!({"members": [member]});
+        cluster["members"][0]["name"] = json!("a");
+        let error = serde_json::from_value::<Cluster>(cluster).unwrap_err().to_string();
+        assert!(error.contains(field), "{error}");
+    }
+
+    let mut rows = csv::Reader::from_reader(&b"name,wieght\na,2\n"[..]);
+    let error = rows.deserialize::<Member>().next().unwrap().unwrap_err().to_string();
+    assert!(error.contains("`wieght`"), "{error}");
+
+    let mut ring: HashRing<u64> = (0..3).collect();
+    ring.remove(2_u64);
+    refuses_unknown_fields(&ring);
+    refuses_unknown_fields(&ring.cluster());
+    refuses_unknown_fields(&ring.plan(&Table::vacant(2, 1).unwrap()).unwrap().steps);
+    refuses_unknown_fields(&Node::new(NodeId(1)));
+    refuses_unknown_fields(&Throttle::default());
+    refuses_unknown_fields(&Bounds::default());
+    refuses_unknown_fields(&Reason::AboveBound { load: 2, bound: 1 });
+    let policies = vec![(b"a/".to_vec(), Policy::Colocate { depth: 1 })];
+    refuses_unknown_fields(&Keyspace::new(Slots::new(8).unwrap(), policies).unwrap());
 }
