@@ -6,6 +6,7 @@ use crate::{OnePhase, Outcome, Patience, Refusal, Vote};
 
 /// A participant's answer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Reply {
     /// The reply to [`Request::Prepare`]: the participant is prepared.
     Prepared(Vote),
@@ -27,6 +28,7 @@ pub enum Reply {
 
 /// A coordinator's request to a participant.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Request {
     /// Promise to carry out the outcome, whether it is a commit or an abort. See
     /// [`Participant::prepare`](crate::Participant::prepare).

@@ -51,6 +51,7 @@ use crate::{Patience, TxnId};
 
 /// The keys that a lock covers.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Span {
     /// One key.
     Key(Bytes),
@@ -61,6 +62,7 @@ pub enum Span {
 /// One lock of a transaction. Locks of the same transaction can overlap. If two locks of a
 /// transaction cover the same key, the stronger lock applies.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Lock {
     /// The keys that this lock covers.
     pub span: Span,

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::ResourceRecord;
-use crate::{Epoch, OnePhase, Refusal, TxnId};
+use crate::{Epoch, OnePhase, Outcome, Refusal, TxnId};
 
 type Alone = Result<OnePhase, Refusal>;
 
@@ -16,7 +16,7 @@ type Alone = Result<OnePhase, Refusal>;
 pub(super) enum Past<'a> {
     /// The participant has not seen the transaction.
     None,
-    /// The transaction had several participants. It has ended, or this participant refused it.
+    /// The transaction has ended, or this participant refused it. No answer is stored.
     Finished,
     /// The transaction had only this participant, which gave this answer.
     Alone(&'a Alone),
@@ -35,6 +35,17 @@ struct EpochMemory {
     /// roughly in this order, so a new number belongs near the end.
     finished: VecDeque<u64>,
     alone: BTreeMap<u64, Alone>,
+    /// The size of the byte strings in `alone`.
+    answer_bytes: usize,
+}
+
+fn size_bytes(answer: &Alone) -> usize {
+    match answer {
+        Ok(OnePhase { outcome: Outcome::Commit(path), value }) => path.len() + value.len(),
+        Ok(OnePhase { outcome: Outcome::Abort, value }) => value.len(),
+        Err(Refusal::Rejected(reason)) => reason.len(),
+        Err(_) => 0,
+    }
 }
 
 impl EpochMemory {
@@ -56,6 +67,7 @@ pub(super) struct Memory {
     epochs_from: BTreeMap<u32, Epoch>,
     epochs: BTreeMap<Epoch, EpochMemory>,
     remembered: usize,
+    answer_bytes_max: Option<usize>,
 }
 
 impl Memory {
@@ -66,7 +78,13 @@ impl Memory {
             epochs_from: BTreeMap::new(),
             epochs: BTreeMap::new(),
             remembered: 0,
+            answer_bytes_max: None,
         }
+    }
+
+    pub(super) fn limit_answers(&mut self, bytes_max: usize) {
+        self.answer_bytes_max = Some(bytes_max);
+        self.bound_answers();
     }
 
     pub(super) fn len(&self) -> usize {
@@ -102,9 +120,12 @@ impl Memory {
 
     pub(super) fn alone(&mut self, txn: TxnId, result: Alone) {
         if let Some(heard) = self.epoch_memory(txn) {
-            heard.alone.insert(txn.sequence, result);
+            heard.answer_bytes += size_bytes(&result);
+            let former = heard.alone.insert(txn.sequence, result);
+            heard.answer_bytes -= former.as_ref().map_or(0, size_bytes);
         }
         self.finished(txn);
+        self.bound_answers();
     }
 
     pub(super) fn restore(
@@ -118,8 +139,9 @@ impl Memory {
         let Some(heard) = self.epoch_memory(last) else { return };
         finished.sort_unstable();
         finished.dedup();
-        let restored =
-            EpochMemory { low, finished: finished.into(), alone: alone.into_iter().collect() };
+        let alone = BTreeMap::from_iter(alone);
+        let answer_bytes = alone.values().map(size_bytes).sum();
+        let restored = EpochMemory { low, finished: finished.into(), alone, answer_bytes };
         let count = restored.finished.len();
         let former = std::mem::replace(heard, restored);
         self.remembered = self.remembered - former.finished.len() + count;
@@ -182,8 +204,21 @@ impl Memory {
             };
             heard.finished = heard.finished.split_off(half);
             heard.alone = heard.alone.split_off(&low);
+            heard.answer_bytes = heard.alone.values().map(size_bytes).sum();
             heard.low = low;
             self.remembered -= half;
+        }
+    }
+
+    /// Drops the oldest answers of the epoch with the most bytes. Their transactions stay in
+    /// `finished`.
+    fn bound_answers(&mut self) {
+        let Some(bytes_max) = self.answer_bytes_max else { return };
+        while self.epochs.values().map(|heard| heard.answer_bytes).sum::<usize>() > bytes_max
+            && let Some(heard) = self.epochs.values_mut().max_by_key(|heard| heard.answer_bytes)
+            && let Some((_, answer)) = heard.alone.pop_first()
+        {
+            heard.answer_bytes -= size_bytes(&answer);
         }
     }
 }

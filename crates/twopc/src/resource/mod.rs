@@ -287,6 +287,15 @@ impl ResourceManager {
         manager
     }
 
+    /// Limits the size of the remembered answers to one-phase commits. By default, only their
+    /// number is limited. Above `bytes_max`, the participant drops its oldest answers, and refuses a
+    /// repeated request for one of them as [late](Refusal::Late).
+    #[must_use]
+    pub fn with_answer_bytes_max(mut self, bytes_max: usize) -> Self {
+        self.memory.limit_answers(bytes_max);
+        self
+    }
+
     /// The prepared transactions and their parts.
     pub fn prepared(&self) -> impl Iterator<Item = (TxnId, &Bytes)> {
         self.prepared.sorted().into_iter().map(|(txn, prepared)| (txn, &prepared.part))

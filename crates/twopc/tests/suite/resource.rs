@@ -292,3 +292,18 @@ fn a_full_participant_refuses_until_there_is_room() {
     assert_eq!(again, [Reply::Refused(Refusal::Full)], "a single participant repeats its refusal");
     assert!(matches!(ask(&mut manager, txn(1, 2), prepare())[..], [Effect::Work { .. }]));
 }
+
+#[test]
+fn large_answers_are_dropped_but_their_transactions_never_run_again() {
+    let mut manager = manager(Vec::new()).with_answer_bytes_max(250);
+    let large = Vote { value: Bytes::from(vec![7; 100]), ..Vote::default() };
+    for sequence in 1..=3 {
+        ask(&mut manager, txn(1, sequence), alone());
+        step(&mut manager, Input::Ready { txn: txn(1, sequence), vote: Ok(large.clone()) });
+    }
+    let restored = self::manager(manager.records()).with_answer_bytes_max(250);
+    assert_eq!(restored, manager);
+    let mut again = |sequence| replies(&ask(&mut manager, txn(1, sequence), alone()));
+    assert_eq!(again(1), [Reply::Refused(Refusal::Late)]);
+    assert!(matches!(again(2)[..], [Reply::Alone(_)]));
+}
