@@ -158,6 +158,12 @@ impl MapMachine {
         (Self { map, store, apply: Box::new(apply), applied, saving_bytes: 0 }, reader)
     }
 
+    /// Changes the map without a command, for a state machine that wraps this one. Readers wait
+    /// until `change` has returned. The next checkpoint contains the changes.
+    pub fn change<T>(&mut self, change: impl FnOnce(&mut Map) -> T) -> T {
+        change(&mut self.map())
+    }
+
     fn map(&self) -> RwLockWriteGuard<'_, Map> {
         self.map.write().expect("the host does not use a state machine after its panic")
     }

@@ -1,19 +1,26 @@
-//! Kills the nodes of the ledger during transfers.
+//! Kills the nodes of the ledger during transfers, and while accounts move to a new shard.
 
 #![expect(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 use std::{
+    collections::BTreeMap,
     fs,
     io::{BufRead as _, BufReader, Write as _},
-    path::Path,
+    path::PathBuf,
     process::{Child, Command, Stdio},
     sync::mpsc::{Receiver, RecvTimeoutError, channel},
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
-const ACCOUNTS: usize = 8;
-const PATIENCE: Duration = Duration::from_secs(60);
+use conclave_hashring::{KeyHash, jump};
+
+const NODES: usize = 5;
+const ACCOUNTS: usize = 48;
+const MONEY: i64 = 1_000_000;
+const PATIENCE: Duration = Duration::from_secs(120);
+
+type Balances = BTreeMap<String, i64>;
 
 struct Node {
     process: Child,
@@ -21,16 +28,6 @@ struct Node {
 }
 
 impl Node {
-    fn start(root: &Path, index: usize, addresses: &[String]) -> Self {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_conclave-ledger"));
-        command.arg(root.join(index.to_string())).arg((index + 1).to_string()).args(addresses);
-        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let output = BufReader::new(process.stdout.take().unwrap());
-        let (sender, answers) = channel();
-        thread::spawn(move || output.lines().try_for_each(|line| sender.send(line.unwrap())));
-        Self { process, answers }
-    }
-
     fn send(&self, request: &str) {
         writeln!(self.process.stdin.as_ref().unwrap(), "{request}").unwrap();
     }
@@ -39,25 +36,35 @@ impl Node {
         self.answers.recv_timeout(PATIENCE).unwrap()
     }
 
-    /// Repeats a transfer that had no effect, for example because of an election.
-    fn transfer(&self, request: &str) -> String {
-        for _ in 0..10 {
-            self.send(&format!("transfer {request}"));
+    /// Repeats a request that had no effect, for example because of an election.
+    fn ask(&self, request: &str) -> Balances {
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            self.send(request);
             let answer = self.answer();
-            let had_no_effect = answer.contains("aborted") || answer.contains("not begun");
-            if !had_no_effect || answer.contains("nobody has") {
-                return answer;
+            if let Some(balances) = answer.strip_prefix("ok") {
+                let pairs = balances.split_whitespace().map(|pair| pair.split_once('=').unwrap());
+                return pairs.map(|(name, money)| (name.into(), money.parse().unwrap())).collect();
             }
+            assert!(had_no_effect(&answer) && Instant::now() < deadline, "{request}: {answer}");
+            thread::sleep(Duration::from_millis(50));
         }
-        panic!("the transfer {request} stays blocked");
     }
 
-    fn balances(&self) -> [i64; ACCOUNTS] {
-        std::array::from_fn(|account| {
-            self.send(&format!("balance {account}"));
-            let answer = self.answer();
-            answer.parse().expect(&answer)
-        })
+    /// Uses each account, so none may be locked or on its way. Then checks that each account is in
+    /// its own shard, and in no other.
+    fn balances(&self, shards: u32) -> Balances {
+        let names = (0..ACCOUNTS).map(|account| account.to_string()).chain(["bank".to_owned()]);
+        let balances: Balances =
+            names.flat_map(|name| self.ask(&format!("balance {name}"))).collect();
+        for shard in 0..shards {
+            let mut own = balances.clone();
+            own.retain(|name, _| jump(KeyHash::of(name.as_bytes()), shards) == shard);
+            assert!(!own.is_empty(), "the test needs an account in shard {shard}");
+            assert_eq!(self.ask(&format!("list {shard}")), own, "shard {shard} of {shards}");
+        }
+        assert_eq!(balances.values().sum::<i64>(), 0, "money is lost or made: {balances:?}");
+        balances
     }
 
     fn kill(&mut self) {
@@ -72,70 +79,134 @@ impl Drop for Node {
     }
 }
 
-/// The payer, the payee and the amount of a transfer.
-fn step(number: usize) -> (usize, usize, i64) {
-    (number * 2 % ACCOUNTS, (number * 2 + 3) % ACCOUNTS, number as i64 + 1)
+fn had_no_effect(answer: &str) -> bool {
+    answer.starts_with("error: aborted") || answer.starts_with("error: not begun")
 }
 
-fn book(balances: &mut [i64; ACCOUNTS], number: usize) {
+/// The payer, the payee and the amount of a transfer.
+fn step(number: usize) -> (usize, usize, i64) {
+    (number * 5 % ACCOUNTS, (number * 5 + 7) % ACCOUNTS, number as i64 + 1)
+}
+
+fn book(balances: &mut Balances, number: usize) {
     let (from, to, amount) = step(number);
-    balances[from] -= amount;
-    balances[to] += amount;
+    *balances.get_mut(&from.to_string()).unwrap() -= amount;
+    *balances.get_mut(&to.to_string()).unwrap() += amount;
+}
+
+struct Cluster {
+    nodes: Vec<Node>,
+    root: tempfile::TempDir,
+    addresses: [String; NODES],
+    balances: Balances,
+    shards: u32,
+}
+
+impl Cluster {
+    fn with_money() -> Self {
+        let mut cluster = Self {
+            nodes: Vec::new(),
+            root: tempfile::tempdir().unwrap(),
+            addresses: [(); NODES].map(|()| format!("127.0.0.1:{}", conclave_ports::free_port())),
+            balances: Balances::new(),
+            shards: 3,
+        };
+        cluster.nodes = (0..NODES).map(|index| cluster.start(index)).collect();
+        for account in 0..ACCOUNTS {
+            cluster.nodes[account % NODES].ask(&format!("transfer bank {account} {MONEY}"));
+        }
+        cluster.balances = cluster.nodes[0].balances(3);
+        assert_eq!(cluster.balances["bank"], -MONEY * ACCOUNTS as i64);
+        cluster
+    }
+
+    fn directory(&self, index: usize) -> PathBuf {
+        self.root.path().join(index.to_string())
+    }
+
+    fn start(&self, index: usize) -> Node {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_conclave-ledger"));
+        command.arg(self.directory(index)).arg((index + 1).to_string()).args(&self.addresses);
+        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let output = BufReader::new(process.stdout.take().unwrap());
+        let (sender, answers) = channel();
+        thread::spawn(move || output.lines().try_for_each(|line| sender.send(line.unwrap())));
+        Node { process, answers }
+    }
+
+    /// Gives a node more transfers than it can finish before its death. Returns its first answers.
+    fn load(&self, index: usize) -> Vec<String> {
+        for (from, to, amount) in (0..2_000).map(step) {
+            self.nodes[index].send(&format!("transfer {from} {to} {amount}"));
+        }
+        (0..10).map(|_| self.nodes[index].answer()).collect()
+    }
+
+    /// Kills the node with the load, or all nodes. The node with the load returns only after
+    /// another node has checked each balance.
+    fn kill_and_check(&mut self, victim: usize, mut answers: Vec<String>, kills_all: bool) {
+        self.nodes[victim].kill();
+        if kills_all {
+            self.nodes.iter_mut().for_each(Node::kill);
+            for index in (0..NODES).filter(|index| *index != victim) {
+                self.nodes[index] = self.start(index);
+            }
+        }
+        answers.extend(&self.nodes[victim].answers);
+        for (number, answer) in answers.iter().enumerate() {
+            if answer.starts_with("ok") {
+                book(&mut self.balances, number);
+            } else {
+                assert!(had_no_effect(answer), "{answer}");
+            }
+        }
+        let found = self.nodes[(victim + 1) % NODES].balances(self.shards);
+        if found != self.balances {
+            // The unanswered transfer has committed.
+            book(&mut self.balances, answers.len());
+        }
+        assert_eq!(found, self.balances, "{answers:?}");
+        self.nodes[victim] = self.start(victim);
+        assert_eq!(self.nodes[victim].balances(self.shards), self.balances);
+    }
 }
 
 #[test]
 #[ignore = "long: real processes"]
-fn killed_nodes_lose_no_money_and_block_no_account() {
-    let root = tempfile::tempdir().unwrap();
-    let addresses = [(); 3].map(|()| format!("127.0.0.1:{}", conclave_ports::free_port()));
-    let start = |index| Node::start(root.path(), index, &addresses);
-    let mut nodes = [0, 1, 2].map(start);
-    for account in 0..ACCOUNTS {
-        assert_eq!(nodes[account % 3].transfer(&format!("bank {account} 100000")), "ok");
-    }
-    assert!(nodes[0].transfer("nobody 0 1").contains("nobody has 0"));
-    let mut balances = [100_000; ACCOUNTS];
-
-    // Each node dies as the coordinator. In the last round, the other nodes die with it.
-    for round in 0..4 {
-        let victim = round % 3;
-        for (from, to, amount) in (0..200).map(step) {
-            nodes[victim].send(&format!("transfer {from} {to} {amount}"));
-        }
-        let mut answers: Vec<_> = (0..10 + round).map(|_| nodes[victim].answer()).collect();
-        thread::sleep(Duration::from_millis(2 * round as u64));
-        nodes[victim].kill();
-        answers.extend(&nodes[victim].answers);
-        let others = [(victim + 1) % 3, (victim + 2) % 3];
-        if round == 3 {
-            nodes.iter_mut().for_each(Node::kill);
-            others.into_iter().for_each(|index| nodes[index] = start(index));
-        }
-        for (number, _) in answers.iter().enumerate().filter(|(_, answer)| *answer == "ok") {
-            book(&mut balances, number);
-        }
-
-        // The coordinator stays dead. These transfers use each account, and change no balance.
-        let survivor = &nodes[others[0]];
-        for number in 0..4 * ACCOUNTS {
-            let from = number * 3 % ACCOUNTS;
-            assert_eq!(survivor.transfer(&format!("{from} {} 1", (from + 1) % ACCOUNTS)), "ok");
-        }
-        let found = survivor.balances();
-        assert_eq!(found.iter().sum::<i64>(), 100_000 * ACCOUNTS as i64);
-        if found != balances {
-            // The unanswered transfer has committed.
-            book(&mut balances, answers.len());
-        }
-        assert_eq!(found, balances, "{answers:?}");
-        nodes[victim] = start(victim);
-        assert_eq!(nodes[victim].balances(), balances);
+fn nodes_that_die_during_transfers_lose_no_money_and_block_no_account() {
+    let mut cluster = Cluster::with_money();
+    cluster.nodes[0].send("transfer nobody 0 1");
+    assert!(cluster.nodes[0].answer().starts_with("error: aborted"));
+    for round in 0..=NODES {
+        let victim = round % NODES;
+        let answers = cluster.load(victim);
+        thread::sleep(Duration::from_millis(3 * round as u64));
+        cluster.kill_and_check(victim, answers, round == NODES);
     }
 
     // A node that has lost its directory must stop.
-    nodes[1].kill();
-    fs::remove_dir_all(root.path().join("1")).unwrap();
-    nodes[1] = start(1);
-    assert_eq!(nodes[1].answers.recv_timeout(PATIENCE), Err(RecvTimeoutError::Disconnected));
-    assert_eq!(nodes[0].balances(), balances);
+    cluster.nodes[1].kill();
+    fs::remove_dir_all(cluster.directory(1)).unwrap();
+    cluster.nodes[1] = cluster.start(1);
+    let stopped = cluster.nodes[1].answers.recv_timeout(PATIENCE);
+    assert_eq!(stopped, Err(RecvTimeoutError::Disconnected));
+    assert_eq!(cluster.nodes[0].balances(3), cluster.balances);
+}
+
+#[test]
+#[ignore = "long: real processes"]
+fn nodes_that_die_while_accounts_move_lose_no_money_and_block_no_account() {
+    let mut cluster = Cluster::with_money();
+    for round in 0..4 {
+        let answers = cluster.load(round);
+        let operator = &cluster.nodes[(round + 2) % NODES];
+        operator.ask("add-shard");
+        // The first two kills follow the announcement. The others wait until the new shard has a
+        // leader, which is when the nodes begin to move the accounts.
+        if round >= 2 {
+            operator.ask(&format!("list {}", cluster.shards));
+        }
+        cluster.shards += 1;
+        cluster.kill_and_check(round, answers, round % 2 == 1);
+    }
 }

@@ -19,7 +19,7 @@ enum Rule {
     Only(&'static str),
 }
 
-const RULES: [(&str, &str, Rule); 10] = [
+const RULES: [(&str, &str, Rule); 11] = [
     // The protocols never wait for I/O.
     ("consensus twopc hashring fair", WITH_TESTS, Rule::Never("tokio wal storage transport")),
     ("raft", WITH_TESTS, Rule::Never("tokio wal storage transport paxos")),
@@ -36,6 +36,11 @@ const RULES: [(&str, &str, Rule); 10] = [
     ("client", WITH_TESTS, Rule::Only("api platform")),
     ("commit", WITHOUT_TESTS, Rule::Never("lsm-tree")),
     ("commit", WITH_TESTS, Rule::Only("twopc wal consensus client api platform")),
+    (
+        "shard",
+        WITHOUT_TESTS,
+        Rule::Only("twopc consensus fair replica wal storage transport platform"),
+    ),
     (
         "embed",
         WITH_TESTS,

@@ -1,0 +1,138 @@
+//! Calls a shard and a decision log from a node that has no replica of them.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use conclave_commit::conformance;
+use conclave_consensus::{GroupId, NodeId};
+use conclave_shard::{Node, NodeError, Shard};
+use conclave_storage::{MemoryEngine, MemoryLog};
+use conclave_transport::MemoryNetwork;
+use conclave_twopc::{
+    DecisionLog, Epoch, Outcome, Participant as _, ParticipantError, Patience, Refusal, TxnId,
+};
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use super::{Engine, Numbers, PAXOS, Part, RAFT, decode, numbers, start};
+
+const GROUP: GroupId = GroupId(1);
+const MEMBERS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+const COMMIT: Outcome = Outcome::Commit(Bytes::new());
+const SECOND: Duration = Duration::from_secs(1);
+
+type Disks = [(Arc<MemoryLog>, Arc<MemoryEngine>); 4];
+
+fn disks() -> Disks {
+    [(); 4].map(|()| (Arc::default(), Arc::new(MemoryEngine::new())))
+}
+
+/// The last node is no member.
+async fn start_all(disks: &Disks) -> Vec<Node> {
+    let network = MemoryNetwork::new();
+    let mut nodes = Vec::new();
+    for (id, (log, states)) in (1..).zip(disks.clone()) {
+        nodes.push(start(id, Some(&network), log, states).await);
+    }
+    nodes
+}
+
+async fn remote_shard(nodes: &[Node]) -> Arc<Shard> {
+    let mut shards = Vec::new();
+    for node in nodes {
+        shards.push(node.shard(GROUP, &MEMBERS, RAFT, numbers).await.unwrap());
+    }
+    shards.pop().unwrap()
+}
+
+async fn decision_log_conforms(engine: Engine) {
+    let running = &Mutex::new(Vec::new());
+    conformance::decision_log(&|| {
+        let disks = disks();
+        Box::new(move || {
+            let disks = disks.clone();
+            Box::pin(async move {
+                let stopped = std::mem::take(&mut *running.lock());
+                stopped.into_iter().for_each(Node::stop);
+                let nodes = start_all(&disks).await;
+                let mut logs = Vec::new();
+                for node in &nodes {
+                    logs.push(node.decision_log(GROUP, &MEMBERS, engine).await.unwrap());
+                }
+                *running.lock() = nodes;
+                logs.pop().unwrap() as Arc<dyn DecisionLog>
+            })
+        })
+    })
+    .await;
+}
+
+#[testbed::test]
+async fn the_decision_log_conforms_on_raft() {
+    decision_log_conforms(RAFT).await;
+}
+
+#[testbed::test]
+async fn the_decision_log_conforms_on_paxos() {
+    decision_log_conforms(PAXOS).await;
+}
+
+fn txn(sequence: u64) -> TxnId {
+    TxnId { epoch: Epoch(1), sequence }
+}
+
+fn add(amount: i64) -> Bytes {
+    Part::Add(Numbers::from([("a".to_owned(), amount)])).encode()
+}
+
+#[testbed::test]
+async fn a_read_and_a_patient_part_wait_for_the_outcome_of_a_promise() {
+    let nodes = start_all(&disks()).await;
+    let shard = remote_shard(&nodes).await;
+    shard.prepare(txn(1), add(500), Patience::None).await.unwrap();
+    let (read, patient, finished) = tokio::join!(
+        shard.read(Part::List(String::new()).encode()),
+        shard.commit_one_phase(txn(2), Bytes::new(), add(-400), Patience::InTurn),
+        async {
+            sleep(3 * SECOND).await;
+            shard.finish(txn(1), COMMIT, Bytes::new()).await
+        },
+    );
+    finished.unwrap();
+    assert_eq!(patient.unwrap().outcome, COMMIT);
+    assert_eq!(decode(&read.unwrap())["a"], 100);
+}
+
+#[testbed::test]
+async fn a_transaction_is_in_doubt_only_after_it_has_been_prepared_for_long() {
+    let nodes = start_all(&disks()).await;
+    let shard = remote_shard(&nodes).await;
+    shard.prepare(txn(1), add(1), Patience::None).await.unwrap();
+    assert_eq!(shard.in_doubt(Duration::ZERO, 9).await.unwrap(), [txn(1)]);
+    assert_eq!(shard.in_doubt(2 * SECOND, 9).await.unwrap(), []);
+    sleep(2 * SECOND).await;
+    assert_eq!(shard.in_doubt(2 * SECOND, 9).await.unwrap(), [txn(1)]);
+    assert_eq!(shard.in_doubt(2 * SECOND, 0).await.unwrap(), []);
+    shard.finish(txn(1), Outcome::Abort, Bytes::new()).await.unwrap();
+    assert_eq!(shard.in_doubt(Duration::ZERO, 9).await.unwrap(), []);
+}
+
+#[testbed::test]
+async fn a_part_that_is_larger_than_an_entry_is_rejected() {
+    let nodes = start_all(&disks()).await;
+    let shard = remote_shard(&nodes).await;
+    let refused = shard.prepare(txn(1), vec![0; 5 << 20].into(), Patience::None).await;
+    assert!(matches!(refused, Err(ParticipantError::Refused(Refusal::Rejected(_)))), "{refused:?}");
+}
+
+#[testbed::test]
+async fn a_node_reports_a_wrong_start_and_the_end_of_a_replica() {
+    let nodes = start_all(&disks()).await;
+    remote_shard(&nodes).await;
+    let twice = nodes[0].shard(GROUP, &MEMBERS, RAFT, numbers).await;
+    assert!(matches!(twice, Err(NodeError::Add(_))));
+    let nowhere = nodes[0].shard(GroupId(2), &[], RAFT, numbers).await;
+    assert!(matches!(nowhere, Err(NodeError::NoNodes(_))));
+    nodes[0].handle().stop_group(GROUP).await;
+    assert!(matches!(nodes[0].failed().await, NodeError::Ended(GROUP, _)));
+}
