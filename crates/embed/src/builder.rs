@@ -21,6 +21,7 @@ use crate::{
     in_file::snapshot_of_file,
     launch::launch,
     node::Limits,
+    probe::Recording,
     running::Network,
     snapshot_file,
     state::{Adapter, Form},
@@ -48,6 +49,7 @@ pub struct Builder {
     pub(crate) start_timeout: Duration,
     pub(crate) connector: Arc<dyn Connector>,
     acceptor: Arc<dyn Acceptor>,
+    pub(crate) recording: Option<Recording>,
 }
 
 impl Builder {
@@ -83,6 +85,7 @@ impl Builder {
             start_timeout: Duration::from_secs(60),
             connector: Arc::new(Plain),
             acceptor: Arc::new(Plain),
+            recording: None,
         }
     }
 

@@ -128,7 +128,8 @@ impl Digests {
     }
 }
 
-/// Compares this node with the other members, and stops it if its state cannot be trusted.
+/// Compares this node with the voters, and stops it if its state cannot be trusted. Non-voters do
+/// not count, so that a wrong program on them cannot stop a voter.
 pub(crate) async fn compare<V: 'static>(
     shared: Arc<Shared>,
     digests: Arc<Digests>,
@@ -153,11 +154,13 @@ pub(crate) async fn compare<V: 'static>(
         if newest == confirmed {
             continue;
         }
-        let members = shared.roster.borrow().listed.clone();
-        let (mut equal, mut current, mut differing) = (1, 1, Vec::new());
-        for (address, node) in members.iter().filter(|(_, node)| **node != own.0) {
-            let answer = ask(&*connector, address).await.ok().filter(|it| it.node.0 == *node);
-            let Some(group) = answer.and_then(|it| it.about.group) else { continue };
+        let roster = shared.roster.borrow().clone();
+        let voters = roster.voters().count();
+        let own_vote = usize::from(!roster.never_votes(own));
+        let (mut equal, mut current, mut differing) = (own_vote, own_vote, Vec::new());
+        for (address, node) in roster.voters().filter(|(_, node)| *node != own) {
+            let answer = ask(&*connector, address).await.ok().filter(|answer| answer.node == node);
+            let Some(group) = answer.and_then(|answer| answer.about.group) else { continue };
             match digests.samples().compare(&group.digests) {
                 Some((slot, true)) => {
                     equal += 1;
@@ -167,11 +170,11 @@ pub(crate) async fn compare<V: 'static>(
                 None => {}
             }
         }
-        if current == members.len() {
+        if current == voters {
             confirmed = newest;
         }
         let why = format!("the state of this node differs from {}", differing.join(" and "));
-        doubts = if differing.is_empty() || equal * 2 > members.len() { 0 } else { doubts + 1 };
+        doubts = if differing.is_empty() || equal * 2 > voters { 0 } else { doubts + 1 };
         if doubts == DOUBTS_MAX {
             let why = format!(
                 "{why}; check that `apply` is deterministic, and that all nodes have the same \

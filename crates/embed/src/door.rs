@@ -42,6 +42,9 @@ pub(crate) struct About {
     /// `None` if the node does not belong to a group yet.
     pub(crate) group: Option<GroupInfo>,
     pub(crate) first_state: FirstState,
+    /// False for version 0.2.0, whose leader promotes every learner.
+    #[serde(default)]
+    pub(crate) knows_non_voters: bool,
 }
 
 /// What a node tells about its first state.
@@ -212,7 +215,8 @@ impl Doorkeeper for Door {
             }
         });
         let Self { engine, form, first_state, .. } = *self;
-        let about = About { engine, form, peers: self.peers.clone(), group, first_state };
+        let peers = self.peers.clone();
+        let about = About { engine, form, peers, group, first_state, knows_non_voters: true };
         // The encoding cannot fail: it only writes numbers and texts to memory.
         encode(&about).unwrap_or_default().into()
     }

@@ -298,9 +298,28 @@ pub enum MemberError {
         /// The addresses of the group's members.
         members: Vec<String>,
     },
-    /// The member cannot be removed, because the group would have no member left.
-    #[error("without {0}, the group would have no member; shut this node down instead")]
+    /// The member cannot be removed or replaced, because the group would have no voter left.
+    #[error("without {0}, the group would have no member that votes; shut this node down instead")]
     OnlyMember(String),
+    /// `add` was called for a non-voter, or `add_non_voter` for a voter.
+    #[error(
+        "{0} is a member with the other role, and a member keeps its role; call `add` for a voter, \
+         and `add_non_voter` for a non-voter; to change the role, remove the node, start it with \
+         an empty directory, and add it again"
+    )]
+    OtherRole(String),
+    /// A node runs version 0.2.0 of this crate, or does not tell its version. As a leader, such a
+    /// node would give each non-voter a vote.
+    #[error(
+        "a group with non-voters needs a version of conclave-embed after 0.2.0 on every node, but \
+         {address} {why}; start that node with a newer version, or remove it"
+    )]
+    Outdated {
+        /// The address of the node.
+        address: String,
+        /// What is known about the node.
+        why: String,
+    },
     /// The group has recorded the change, but has not completed it within the time limit.
     #[error(
         "the change is recorded, but not complete; the group completes it as soon as enough \

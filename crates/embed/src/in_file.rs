@@ -1,5 +1,6 @@
 //! The interface for a state that is one file.
 
+mod check;
 mod machine;
 mod transfer;
 
@@ -11,12 +12,10 @@ use std::{
     sync::Arc,
 };
 
-use conclave_storage::{
-    StateMachine as _,
-    conformance::{OpenedMachine, state_machine},
-};
+use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 
+pub use self::check::check_file_machine;
 use self::machine::{FileState, SharedFile};
 pub(crate) use self::transfer::snapshot_of_file;
 use crate::{
@@ -24,10 +23,7 @@ use crate::{
     beside::Beside,
     commands::Typed,
     disk::machine_directory,
-    gate::Gate,
-    machine::encode,
     state::{Adapter, Closable, Form, Opened, Site},
-    verdict::Verdict,
 };
 
 /// Writes a frozen state to a new file. See [`FileMachine::freeze`].
@@ -131,6 +127,14 @@ impl<F: FileMachine> State for InFile<F> {
     fn adapter(self) -> Box<dyn Adapter<Self>> {
         Box::new(self)
     }
+
+    fn check_with<T: PartialEq + fmt::Debug>(
+        directory: &Path,
+        commands: &[Bytes],
+        contents: impl Fn(&F) -> T + Clone + 'static,
+    ) {
+        check::check_recorded(directory, commands, contents);
+    }
 }
 
 impl<F: FileMachine> Adapter<Self> for InFile<F> {
@@ -143,7 +147,9 @@ impl<F: FileMachine> Adapter<Self> for InFile<F> {
         let (codec, to_reply) = Typed::pair(Some(ReplyFormat::SERDE));
         let verdict = site.verdict.clone();
         let gate = Arc::clone(&site.gate);
-        let machine = FileState::<F>::open(&directory, site.generation, to_reply, verdict, gate)?;
+        let mut machine =
+            FileState::<F>::open(&directory, site.generation, to_reply, verdict, gate)?;
+        machine.recording.clone_from(&site.recording);
         let reader = Closable::new(machine.file(), |file: &SharedFile<F>, read| {
             let Ok(file) = file.lock() else { return };
             // A panic of one caller must not poison the lock, because that would stop the node.
@@ -155,43 +161,4 @@ impl<F: FileMachine> Adapter<Self> for InFile<F> {
         });
         Beside::open(Box::new(machine), site, codec, Arc::new(reader))
     }
-}
-
-/// Tests a [`FileMachine`] with the suite [`state_machine`]: replicas must agree, whichever
-/// restarts and snapshots have led to their states. The suite does not notice a missing sync.
-///
-/// - `directory` is an empty directory.
-/// - `commands` are at least three commands. Each third of them must change the state. Include
-///   every kind of command, and an invalid one.
-/// - `contents` reads the whole state, without the position.
-///
-/// # Panics
-/// At the first violation. The message names the rule that the machine has broken.
-pub fn check_file_machine<F: FileMachine, T: PartialEq + fmt::Debug + 'static>(
-    directory: &Path,
-    commands: &[F::Command],
-    contents: fn(&F) -> T,
-) {
-    let commands: Result<Vec<_>, _> = commands.iter().map(encode).collect();
-    let commands = commands.expect("the commands can be encoded");
-    state_machine(directory, &commands, |directory, generation| {
-        let to_reply = |reply: F::Reply| rmp_serde::to_vec(&reply).unwrap_or_default().into();
-        let gate = Arc::new(Gate::new(Form::InFile));
-        let machine = FileState::<F>::open(
-            directory,
-            generation,
-            Box::new(to_reply),
-            Verdict::default(),
-            gate,
-        );
-        let machine = machine.unwrap_or_else(|why| panic!("the file must open: {why}"));
-        let file = machine.file();
-        let lock = move || {
-            let file = file.lock().expect("no command has failed");
-            (contents(&file.machine), file.at.clone())
-        };
-        let has_entries = machine.last_applied().is_some_and(|slot| slot.0 > 0);
-        let saved = has_entries.then(|| lock().1);
-        OpenedMachine { machine: Box::new(machine), saved, contents: Box::new(move || lock().0) }
-    });
 }

@@ -6,7 +6,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use conclave_consensus::{Epoch, LogOp, NodeId, ReplicaId, SnapshotMeta};
+use conclave_consensus::{Epoch, LogOp, NodeId, ReplicaId, Settings, SnapshotMeta};
 use conclave_platform::task::spawn_in;
 use conclave_replica::{
     CheckpointPolicy, Fatal, GroupSetup, Handle, HostConfig, Prepared, ShellConfig, boot_group,
@@ -99,6 +99,7 @@ pub(crate) async fn launch<S: State>(
         roster,
         assignment,
         own,
+        promote_within_entries: builder.settings.promote_within_entries,
         failure: failure.clone(),
     };
     let mut tasks = JoinSet::new();
@@ -190,7 +191,8 @@ async fn open<S: State>(
         }
     };
     let disk = Disk::open(directory, &identity, &assignment, is_new).await?;
-    let site = Site::new(directory, disk.generation(), &assignment, purpose);
+    let recording = builder.recording.clone();
+    let site = Site { recording, ..Site::new(directory, disk.generation(), &assignment, purpose) };
     let opened = adapter.open(&site)?;
     if let (Purpose::Plant(_), Some(planted)) = (&site.purpose, &opened.saved) {
         disk.log.append(&[(GROUP, vec![LogOp::Reset(Box::new(planted.clone()))])])?;
@@ -244,7 +246,9 @@ fn boot(
     let boot = boot_group(log, GROUP, replica, checkpoint, &first, boot_time(), seed)?;
     check_peers(builder, assignment, machine.addresses(&boot.state.config, &boot.entries))?;
     let state = SnapshotMeta { generation: disk.generation(), ..boot.state.clone() };
-    let core = builder.engine.boot(boot, builder.settings)?;
+    // `Upkeep` promotes the learners, because only the roster knows which of them shall vote.
+    let settings = Settings { promote_within_entries: None, ..builder.settings };
+    let core = builder.engine.boot(boot, settings)?;
     Ok(GroupSetup { group: GROUP, core, machine: Box::new(machine), state })
 }
 

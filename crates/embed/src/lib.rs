@@ -37,6 +37,8 @@ mod metrics;
 mod node;
 mod on_disk;
 mod once;
+#[doc(hidden)]
+pub mod probe;
 mod progress;
 mod replicated;
 mod replies;

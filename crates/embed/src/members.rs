@@ -19,8 +19,10 @@ use crate::{
 pub struct Member {
     /// The address.
     pub address: String,
-    /// Whether the member votes. A new member votes as soon as it has caught up.
+    /// Whether the member votes. A member from [`Node::add`] votes as soon as it has caught up.
     pub votes: bool,
+    /// Whether the member is a non-voter, from [`Node::add_non_voter`].
+    pub never_votes: bool,
     /// Whether the member leads the group.
     pub leads: bool,
     /// Whether the group has recorded the removal of the member, but has not completed it. Keep
@@ -42,6 +44,7 @@ impl<S: State> Node<S> {
         let members = by_address(&roster, &membership).into_iter().map(|(address, node)| Member {
             address,
             votes: votes(node),
+            never_votes: roster.never_votes(node),
             leads: leader == Some(node),
             leaves: !roster.has_node(node),
         });
@@ -68,6 +71,24 @@ impl<S: State> Node<S> {
     /// # Errors
     /// See [`MemberError`]. After an error, you can repeat the call.
     pub async fn add(&self, address: &str) -> Result<(), MemberError> {
+        self.admit(address, false).await
+    }
+
+    /// Like [`add`](Self::add), but the node becomes a *non-voter*. It gets all commands, serves
+    /// reads and back-ups, and forwards proposals. It never votes, never leads, and counts for no
+    /// quorum, so the group does not wait for it.
+    ///
+    /// Use this method instead of `add` also to replace a non-voter that has lost its directory,
+    /// and to cancel its removal. All members must run while the group gets its first non-voter,
+    /// because this node checks that none of them has version 0.2.0 of this crate.
+    ///
+    /// # Errors
+    /// See [`MemberError`]. After an error, you can repeat the call.
+    pub async fn add_non_voter(&self, address: &str) -> Result<(), MemberError> {
+        self.admit(address, true).await
+    }
+
+    async fn admit(&self, address: &str, never_votes: bool) -> Result<(), MemberError> {
         let to_absent = |why| MemberError::Absent { address: address.to_owned(), why };
         let transport = self.transport()?;
         let answer = ask(transport.connector(), address).await.map_err(to_absent)?;
@@ -77,14 +98,32 @@ impl<S: State> Node<S> {
             return Err(MemberError::OtherGroup(address.to_owned()));
         }
         let (roster, membership) = self.newest_members().await?;
+        if roster.has_other_role(node, never_votes) {
+            return Err(MemberError::OtherRole(address.to_owned()));
+        }
         if !roster.has_node(node) {
             let members = roster.listed.len();
             if members >= MEMBERS_MAX && !roster.listed.contains_key(address) {
                 return Err(MemberError::TooMany(members));
             }
+            if never_votes && !roster.has_voter_besides(address) {
+                return Err(MemberError::OnlyMember(address.to_owned()));
+            }
+            if never_votes || roster.has_non_voters() {
+                check_version(address, Ok(answer.about.knows_non_voters))?;
+            }
+            // After the first non-voter, the check above keeps the old version out.
+            if never_votes && !roster.has_non_voters() {
+                self.check_versions(by_address(&roster, &membership)).await?;
+            }
             if group.is_none() && !has(&membership, node) {
-                self.change(&RosterChange::Put { address: address.to_owned(), node: node.0 })
-                    .await?;
+                let address = address.to_owned();
+                let change = if never_votes {
+                    RosterChange::PutNonVoter { address, node: node.0 }
+                } else {
+                    RosterChange::Put { address, node: node.0 }
+                };
+                self.change(&change).await?;
             } else {
                 self.change(&RosterChange::Keep { node: node.0 }).await?;
                 if !self.known_members()?.0.has_node(node) {
@@ -96,16 +135,29 @@ impl<S: State> Node<S> {
             if !roster.has_node(node) {
                 return Some(Err(MemberError::Reversed(address.to_owned())));
             }
+            if roster.has_other_role(node, never_votes) {
+                return Some(Err(MemberError::OtherRole(address.to_owned())));
+            }
             (has(membership, node) && !membership.is_joint()).then_some(Ok(()))
         })
         .await
+    }
+
+    /// Asks each other member whether its version knows non-voters.
+    async fn check_versions(&self, members: BTreeMap<String, NodeId>) -> Result<(), MemberError> {
+        let transport = self.transport()?;
+        for address in members.keys().filter(|address| *address != self.address()) {
+            let answer = ask(transport.connector(), address).await;
+            check_version(address, answer.map(|answer| answer.about.knows_non_voters))?;
+        }
+        Ok(())
     }
 
     /// Removes the member at an address from the group. This also works if the member is down. The
     /// removed node stops with [`Failure::Removed`](crate::Failure::Removed), and you can then
     /// delete its directory.
     ///
-    /// To complete a removal, the group needs more than half of the remaining members to be
+    /// To complete a removal, the group needs more than half of the remaining voters to be
     /// running. As long as too few are running, the member that you remove still votes, and this
     /// call returns [`MemberError::Incomplete`] after its time limit. Repeat the call to wait
     /// longer, or call [`add`](Self::add) to keep the member.
@@ -120,15 +172,18 @@ impl<S: State> Node<S> {
             let (address, members) = (address.to_owned(), members.into_keys().collect());
             return Err(MemberError::NotMember { address, members });
         };
-        if roster.has_node(node) && roster.listed.len() > 1 {
+        if roster.has_node(node) && roster.has_voter_besides(address) {
             self.change(&RosterChange::Remove { node: node.0 }).await?;
         }
-        self.wait_for(|roster, membership| match (roster.has_node(node), roster.listed.len()) {
-            (true, 1) => Some(Err(MemberError::OnlyMember(address.to_owned()))),
-            (true, _) => Some(Err(MemberError::Reversed(address.to_owned()))),
-            (false, _) => {
-                let is_gone = roster.members(membership).iter().all(|(_, other)| *other != node);
-                (is_gone && !membership.is_joint()).then_some(Ok(()))
+        self.wait_for(|roster, membership| {
+            match (roster.has_node(node), roster.has_voter_besides(address)) {
+                (true, false) => Some(Err(MemberError::OnlyMember(address.to_owned()))),
+                (true, true) => Some(Err(MemberError::Reversed(address.to_owned()))),
+                (false, _) => {
+                    let is_gone =
+                        roster.members(membership).iter().all(|(_, other)| *other != node);
+                    (is_gone && !membership.is_joint()).then_some(Ok(()))
+                }
             }
         })
         .await
@@ -180,6 +235,15 @@ impl<S: State> Node<S> {
         let membership = self.handle()?.membership(GROUP).map(|now| now.borrow().clone());
         Ok((self.inner.shared.roster.borrow().clone(), membership.unwrap_or_default()))
     }
+}
+
+fn check_version(address: &str, knows_non_voters: Result<bool, String>) -> Result<(), MemberError> {
+    let why = match knows_non_voters {
+        Ok(true) => return Ok(()),
+        Ok(false) => "runs an older version".to_owned(),
+        Err(why) => format!("does not tell its version ({why})"),
+    };
+    Err(MemberError::Outdated { address: address.to_owned(), why })
 }
 
 /// Maps each address to its node. While a new node replaces an old one, the address maps to the new

@@ -79,7 +79,7 @@ impl<S: State> Node<S> {
     }
 
     /// Replicates a command, and returns the reply of the state machine. Any node accepts commands.
-    /// When the method returns, more than half of the members have stored the command durably, and
+    /// When the method returns, more than half of the voters have stored the command durably, and
     /// this node has applied it.
     ///
     /// If an attempt certainly had no effect, for example because the leader has failed, the node

@@ -132,7 +132,9 @@ impl Replicated {
     pub(crate) fn addresses(&self, membership: &Membership, later: &[Entry]) -> Vec<String> {
         let commands = later.iter().filter(|entry| entry.kind == Kind::Command);
         let added = commands.filter_map(|entry| match decode_entry(&entry.payload) {
-            Ok(Content::Members(RosterChange::Put { address, .. })) => Some(address),
+            Ok(Content::Members(
+                RosterChange::Put { address, .. } | RosterChange::PutNonVoter { address, .. },
+            )) => Some(address),
             _ => None,
         });
         let saved = self.ledger.roster.members(membership).into_iter().map(|(address, _)| address);

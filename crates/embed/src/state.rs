@@ -10,13 +10,14 @@ use std::{
     sync::{Arc, PoisonError, RwLock},
 };
 
+use bytes::Bytes;
 use conclave_consensus::{Entry, Kind, Membership, Slot, SnapshotMeta};
 use conclave_storage::{Job, SnapshotSink, SnapshotSource, StateError, StateMachine};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     SaveError, StartError, backup::Image, commands::Codec, digests::Digests, gate::Gate,
-    identity::Assignment, ledger::Ledger, verdict::Verdict,
+    identity::Assignment, ledger::Ledger, probe::Recording, verdict::Verdict,
 };
 
 /// Any error of a program's own storage. The operator `?` converts other errors to this type.
@@ -45,6 +46,15 @@ pub trait State: Sized + Send + 'static {
     #[doc(hidden)]
     #[expect(private_interfaces, reason = "the private type seals the trait")]
     fn adapter(self) -> Box<dyn Adapter<Self>>;
+
+    /// Tests the program's storage with commands that a group has applied in this order.
+    #[doc(hidden)]
+    fn check_with<T: PartialEq + fmt::Debug>(
+        _directory: &Path,
+        _commands: &[Bytes],
+        _contents: impl Fn(&Self::View) -> T + Clone + 'static,
+    ) {
+    }
 }
 
 /// The kind of a [`State`]. A group always keeps its kind.
@@ -99,6 +109,7 @@ pub(crate) struct Site<'a> {
     pub(crate) purpose: Purpose,
     pub(crate) verdict: Verdict,
     pub(crate) gate: Arc<Gate>,
+    pub(crate) recording: Option<Recording>,
 }
 
 impl<'a> Site<'a> {
@@ -109,7 +120,15 @@ impl<'a> Site<'a> {
         purpose: Purpose,
     ) -> Self {
         let gate = Arc::new(Gate::new(assignment.form));
-        Self { directory, generation, assignment, purpose, verdict: Verdict::default(), gate }
+        Self {
+            directory,
+            generation,
+            assignment,
+            purpose,
+            verdict: Verdict::default(),
+            gate,
+            recording: None,
+        }
     }
 }
 

@@ -42,6 +42,8 @@ pub(crate) struct Upkeep {
     pub(crate) roster: watch::Receiver<Roster>,
     pub(crate) assignment: Assignment,
     pub(crate) own: NodeId,
+    /// The setting of this name. The engine does not get it, because it would promote non-voters.
+    pub(crate) promote_within_entries: Option<u64>,
     pub(crate) failure: watch::Sender<Option<Failure>>,
 }
 
@@ -62,11 +64,16 @@ impl Upkeep {
             if now.serving && !self.is_settled().await {
                 pause = RETRY_PAUSE;
             }
-            if now.leader.is_some() {
+            if now.leader.is_some() && applied.is_voter(ReplicaId(self.assignment.replica)) {
                 led_at = Instant::now();
-            } else if led_at.elapsed() > LEADERLESS_MAX && self.is_removed(&applied).await {
-                self.failure.send_replace(Some(Failure::Removed));
-                return;
+            } else if led_at.elapsed() > LEADERLESS_MAX {
+                // A learner has no election timeout, so it never forgets a leader that is gone.
+                if now.leader.is_some() && self.passes_barrier().await {
+                    led_at = Instant::now();
+                } else if self.is_removed(&applied).await {
+                    self.failure.send_replace(Some(Failure::Removed));
+                    return;
+                }
             }
             tokio::select! {
                 _ = self.roster.changed() => {}
@@ -113,15 +120,20 @@ impl Upkeep {
         };
         // Wait for a read barrier, so that the roster is at least as new as `status`. An older
         // roster could lack a member that the previous leader has just added.
-        let barrier = timeout(IDLE_PAUSE, self.handle.read_barrier(GROUP)).await;
-        if !matches!(barrier, Ok(Ok(()))) {
+        if !self.passes_barrier().await {
             return false;
         }
         let roster = self.roster.borrow().clone();
         let (removals, additions) = changes(&status.config, &roster);
         let nodes = roster.undecided();
-        if removals.is_empty() && additions.is_empty() && nodes.is_empty() {
+        let learners = self.future_voters(&status.config, &roster);
+        if removals.is_empty() && additions.is_empty() && nodes.is_empty() && learners.is_empty() {
             return true;
+        }
+        // Promotions come first, because a removal may need the new votes.
+        let promotions = self.promotions(&status, &learners);
+        if !promotions.is_empty() && self.reconfigure(promotions).await {
+            return false;
         }
         let can_remove = can_complete(&status, &removals, roster.changed_at());
         if !nodes.is_empty() && (can_remove || removals.is_empty()) {
@@ -136,6 +148,31 @@ impl Upkeep {
         false
     }
 
+    async fn passes_barrier(&self) -> bool {
+        matches!(timeout(IDLE_PAUSE, self.handle.read_barrier(GROUP)).await, Ok(Ok(())))
+    }
+
+    /// The learners that become voters as soon as they have caught up.
+    fn future_voters(&self, membership: &Membership, roster: &Roster) -> Vec<ReplicaId> {
+        if self.promote_within_entries.is_none() {
+            return Vec::new();
+        }
+        let shall_vote = |replica: &ReplicaId| {
+            roster.voters().any(|(_, node)| membership.nodes.get(replica) == Some(&node))
+        };
+        membership.learners.iter().copied().filter(shall_vote).collect()
+    }
+
+    /// Promotes those of the learners that run and have caught up.
+    fn promotions(&self, status: &Status, learners: &[ReplicaId]) -> Vec<MembershipChange> {
+        let lag_max = self.promote_within_entries.unwrap_or(0);
+        let needed = Slot(status.last.0.saturating_sub(lag_max).max(1));
+        let ready = status.progress.iter().filter(|peer| {
+            learners.contains(&peer.replica) && peer.active && peer.matched >= needed
+        });
+        ready.map(|peer| MembershipChange::Promote(peer.replica)).collect()
+    }
+
     /// Makes the removals of these nodes final, so that they can no longer be cancelled. After a
     /// failure, the next round of [`run`](Self::run) tries again.
     async fn release(&self, nodes: Vec<u64>) {
@@ -144,11 +181,12 @@ impl Upkeep {
         }
     }
 
-    async fn reconfigure(&self, changes: Vec<MembershipChange>) {
-        match timeout(IDLE_PAUSE, self.handle.reconfigure(GROUP, changes)).await {
-            Ok(Ok(())) | Err(_) => {}
-            Ok(Err(why)) => tracing::debug!(%why, "the members are not changed yet"),
-        }
+    /// Returns false if the engine has refused the changes.
+    async fn reconfigure(&self, changes: Vec<MembershipChange>) -> bool {
+        let outcome = timeout(IDLE_PAUSE, self.handle.reconfigure(GROUP, changes)).await;
+        let Ok(Err(why)) = outcome else { return true };
+        tracing::debug!(%why, "the members are not changed yet");
+        false
     }
 
     /// Asks the other members whether the group has removed this node. A node that was down during

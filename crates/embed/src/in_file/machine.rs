@@ -19,6 +19,7 @@ use crate::{
     disk::{create_directory, damaged, remove_entries, state_error, sync_directory},
     gate::Gate,
     in_memory::ENTRY_BYTES,
+    probe::Recording,
     state::advance,
     verdict::Verdict,
 };
@@ -79,6 +80,7 @@ pub(super) struct FileState<F: FileMachine> {
     saving_bytes: Option<usize>,
     /// Whether `apply` has shown that it stores the position.
     is_proven: bool,
+    pub(super) recording: Option<Recording>,
 }
 
 impl<F: FileMachine> FileState<F> {
@@ -103,6 +105,7 @@ impl<F: FileMachine> FileState<F> {
             pending_bytes: 0,
             saving_bytes: None,
             is_proven: false,
+            recording: None,
         })
     }
 
@@ -117,6 +120,9 @@ impl<F: FileMachine> FileState<F> {
         advance(&mut file.at, entry);
         if entry.kind != Kind::Command {
             return None;
+        }
+        if let Some(recording) = &self.recording {
+            recording.add(entry);
         }
         let position = file.at.encode();
         let applied = apply_command(entry, &self.verdict, |command| {

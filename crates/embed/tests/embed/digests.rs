@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use conclave_embed::{Engine, Machine, RequestError, digest_of};
 use serde::{Deserialize, Serialize};
 
-use crate::fixture::{Group, propose, shut_down, start_each, within};
+use crate::fixture::{Group, free_address, propose, shut_down, start_each, within};
 
 #[derive(Clone, Serialize, Deserialize)]
 struct Lottery {
@@ -59,5 +59,28 @@ async fn in_a_busy_group_only_the_node_that_differs_stops() {
     for node in &nodes[..2] {
         propose(node, 20).await;
     }
+    shut_down(nodes).await;
+}
+
+#[tokio::test]
+async fn non_voters_that_differ_stop_and_do_not_outvote_the_voter() {
+    let group = Group::new(1, Engine::Raft);
+    let state = |sorts| Lottery { order: Vec::new(), sorts };
+    let mut nodes = start_each([(group.builder(0), state(true))].into_iter()).await;
+    for name in ["a", "b"] {
+        let peers = [free_address(), group.addresses[0].clone()];
+        let joining =
+            start_each([(group.builder_at(name, &peers[0], &peers), state(false))].into_iter());
+        let adding = testbed::retry("add", async || nodes[0].add_non_voter(&peers[0]).await);
+        let (joined, ()) = tokio::join!(joining, adding);
+        nodes.extend(joined);
+    }
+    propose(&nodes[0], 100).await;
+    for node in &nodes[1..] {
+        let why = within(node.failed()).await.to_string();
+        assert!(why.contains(&format!("differs from {} at", group.addresses[0])), "{why}");
+        assert_eq!(why.matches(" at slot").count(), 1, "{why}");
+    }
+    propose(&nodes[0], 20).await;
     shut_down(nodes).await;
 }

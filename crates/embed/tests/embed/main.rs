@@ -10,6 +10,7 @@ mod fixture;
 mod founding;
 mod leaders;
 mod members;
+mod non_voters;
 mod observing;
 mod on_disk;
 mod once;

@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// Gives a node a certificate of `issuer`.
-fn with_tls(
+pub(crate) fn with_tls(
     group: &Group,
     builder: Builder,
     name: &str,
