@@ -44,7 +44,8 @@ struct Stale {
 async fn main() -> Result<(), Box<dyn Error>> {
     let client = connect()?;
     let resource = Resource::default();
-    let mutex = Mutex::new(&client, "ledger").ttl(Duration::from_secs(5));
+    // The keys below `ledger/lock/` belong to the lock, so the data lies beside them.
+    let mutex = Mutex::new(&client, "ledger/lock").ttl(Duration::from_secs(5));
 
     let first = mutex.lock().await?;
     let token = first.token();
@@ -64,7 +65,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         Ok(()) => return Err("a stale token was accepted".into()),
     }
     // Writes to the store itself need no token: the transaction checks the lock.
-    match first.txn(Txn::new().then(Put::new("ledger/line", "written too late"))).await {
+    match first.txn(Txn::new().then(Put::new("ledger/lines/17", "written too late"))).await {
         Err(GuardError::Lost(loss)) => println!("the transaction is refused too: {loss}"),
         other => return Err(format!("a stale holder wrote: {other:?}").into()),
     }

@@ -44,9 +44,9 @@ impl Services {
     pub(crate) async fn follow(&mut self, client: &Client) -> Result<(), Box<dyn Error>> {
         let batch = match self.watcher.next().await {
             Ok(batch) => batch,
-            // A compaction on the server has removed changes that this program has not seen. So
-            // read the current state again.
-            Err(WatchError::Compacted { .. }) => {
+            // A compaction has removed changes that this program has not seen, or the store was
+            // restored. So read the current state again.
+            Err(WatchError::Compacted { .. } | WatchError::HistoryLost { .. }) => {
                 *self = Self::read(client).await?;
                 return Ok(());
             }

@@ -24,6 +24,7 @@ use conclave_platform::random_bits;
 use futures::future::select_ok;
 use parking_lot::Mutex;
 use tokio::{
+    runtime::Handle,
     sync::OnceCell,
     time::{Instant, sleep, timeout, timeout_at},
 };
@@ -61,6 +62,8 @@ pub(crate) enum Repeat {
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) config: Config,
+    /// The runtime that drives the connections.
+    pub(crate) runtime: Handle,
     ways: Vec<Channel>,
     endpoints: Mutex<Endpoints>,
     contact: Mutex<Contact>,
@@ -103,7 +106,13 @@ impl Shared {
             RequestIds::Honoured => OnceLock::from(true),
             RequestIds::Ignored => OnceLock::from(false),
         };
-        Ok(Self::over(ways, config, Login::default(), Arc::new(ids_are_honoured)))
+        Ok(Self::over(
+            ways,
+            config,
+            Login::default(),
+            Arc::new(ids_are_honoured),
+            Handle::current(),
+        ))
     }
 
     /// Returns a new `Shared` for the requests of `user`. It uses the connections of `self`.
@@ -119,7 +128,13 @@ impl Shared {
     /// Returns a new `Shared` with `login`. It starts with the current endpoint of `self`.
     pub(crate) fn with_login(&self, login: Login) -> Arc<Self> {
         let ids_are_honoured = Arc::clone(&self.ids_are_honoured);
-        let state = Self::over(self.ways.clone(), self.config.clone(), login, ids_are_honoured);
+        let state = Self::over(
+            self.ways.clone(),
+            self.config.clone(),
+            login,
+            ids_are_honoured,
+            self.runtime.clone(),
+        );
         state.endpoints.lock().prefer(self.endpoints.lock().current());
         *state.contact.lock() = self.contact.lock().clone();
         state.has_answer.store(self.has_answer.load(Ordering::Relaxed), Ordering::Relaxed);
@@ -131,12 +146,14 @@ impl Shared {
         config: Config,
         login: Login,
         ids_are_honoured: Arc<OnceLock<bool>>,
+        runtime: Handle,
     ) -> Arc<Self> {
         let endpoints =
             Endpoints::new(ways.len(), config.backoff_min, config.backoff_max, random_bits());
         let numbering = Numbering::new();
         Arc::new(Self {
             config,
+            runtime,
             ways,
             endpoints: Mutex::new(endpoints),
             contact: Mutex::new(Contact::Untried),

@@ -373,7 +373,7 @@ impl Client {
         self.shared.once(self.timeout, &request, call).await
     }
 
-    fn kv(&self, way: Channel) -> KvClient<Channel> {
+    pub(crate) fn kv(&self, way: Channel) -> KvClient<Channel> {
         KvClient::new(way).max_decoding_message_size(self.shared.config.answer_bytes_max)
     }
 }

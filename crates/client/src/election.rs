@@ -4,21 +4,22 @@
 //! value under its key. This value is called the *proclamation*.
 //!
 //! The keys and values have the same format as in etcd's election service. So clients of that
-//! service can take part in the same election.
+//! service can take part in the same election. A key without a lease is data, and never leads.
 
 use std::time::Duration;
 
 use bytes::Bytes;
+use conclave_api::errors::EtcdError;
 
 use crate::{
     client::Client,
     error::Error,
-    kv::{Get, KeyValue, Keys, LeaseId, Put, Revision},
+    kv::{KeyValue, Keys, LeaseId, Put, Revision},
     lease::Loss,
-    lock::{Entry, Guard, GuardError, LockError, Queue, Token},
+    lock::{Entry, Guard, GuardError, LockError, Token, Want, may_have_left},
     moment::Moment,
     txn::{Txn, TxnAnswer},
-    watch::{Batch, EventKind, Watch, WatchError, Watcher},
+    watch::{Batch, Watch, WatchError, Watcher},
 };
 
 /// An election, identified by its name.
@@ -83,21 +84,12 @@ impl Election {
     }
 
     async fn read_leader(&self) -> Result<(Option<Leader>, Revision), Error> {
-        let client = self.entry.client();
         loop {
-            let prefix = self.entry.prefix();
-            let found = client.read(Get::new(Keys::prefix(prefix.clone())).keys_only()).await?;
-            let revision = found.revision;
-            let Some(first) = Queue::new(found, prefix).first().map(|entrant| entrant.key.clone())
-            else {
-                return Ok((None, revision));
-            };
-            // The read of the queue has shown that the leader's key existed at `revision`. So read
-            // the leader's value at that revision. If the server has compacted that revision, read
-            // the queue again.
-            match client.read(Get::new(first).at(revision)).await {
-                Ok(found) => return Ok((found.kvs.into_iter().next().map(Leader::from), revision)),
-                Err(error) if error.is(conclave_api::errors::EtcdError::Compacted) => {}
+            let queue = self.entry.read_queue(Want::Alone).await?;
+            match self.entry.first_with_lease(&queue.keys(), queue.revision).await {
+                Ok(first) => return Ok((first.map(|(_, kv)| kv.into()), queue.revision)),
+                // The server has compacted the queue's revision, so read the queue again.
+                Err(error) if error.is(EtcdError::Compacted) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -227,12 +219,11 @@ impl Following {
     /// Updates the known leader with the events in `batch`. Returns `false` if there may be a new
     /// leader. In that case, the caller must ask the server which candidate leads.
     fn take(&mut self, batch: Batch) -> bool {
-        // There was no leader, so these events mean that a candidate has arrived.
+        // There was no leader, so these events mean that a candidate may have arrived.
         let Some(leader) = &mut self.leader else { return false };
         for event in batch.events {
-            // The key was deleted, or deleted and created again by another candidate.
-            if event.kind == EventKind::Delete || Token(event.kv.create_revision.0) != leader.token
-            {
+            // Another token means that the key was deleted and created again.
+            if may_have_left(&event) || Token(event.kv.create_revision.0) != leader.token {
                 return false;
             }
             *leader = Leader::from(event.kv);
@@ -260,7 +251,7 @@ impl Observer {
             let goes_on = match following.watcher.next().await {
                 Ok(batch) => following.take(batch),
                 // The watch has missed events, so read the current state.
-                Err(WatchError::Compacted { .. }) => false,
+                Err(WatchError::Compacted { .. } | WatchError::HistoryLost { .. }) => false,
                 Err(error) => {
                     self.following = None;
                     return Err(ObserveError::Watch(error));

@@ -89,8 +89,18 @@ impl Import {
     /// Converts the error that ended the watch into the reason why the import stops. Sets `has_gap`
     /// if a compaction at the source has removed changes that the target still needs.
     pub(super) fn lost(&self, error: &WatchError) -> Stop {
-        if matches!(error, WatchError::Compacted { .. }) {
-            self.has_gap.set(true);
+        match error {
+            WatchError::Compacted { .. } => self.has_gap.set(true),
+            // The target may have the only copy now. With `--overwrite`, a further attempt would
+            // replace it with the source's older data.
+            WatchError::HistoryLost { revision } => {
+                return Stop::Final(format!(
+                    "the source was restored or replaced, and no longer has the history up to \
+                     revision {revision}; the target keeps its data: check --from, or run the \
+                     command again with --overwrite to make the target equal to this source"
+                ));
+            }
+            _ => {}
         }
         Stop::of_watch(error)
     }

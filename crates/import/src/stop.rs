@@ -59,6 +59,10 @@ impl Stop {
             WatchError::Compacted { .. } => Self::Again(
                 "the source has compacted changes before the import could read them".to_owned(),
             ),
+            // The next attempt of a standby compares the store with the source.
+            WatchError::HistoryLost { .. } => {
+                Self::Again("the source no longer has the history that was read".to_owned())
+            }
             WatchError::Refused(error) => Self::of(SOURCE, error),
             _ => Self::Final(format!("the source ended the watch: {}", first_cause(error))),
         }

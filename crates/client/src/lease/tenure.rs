@@ -25,7 +25,8 @@ pub enum Loss {
     /// The server does not know the lease, because the lease expired or was revoked.
     #[error("the lease expired or was revoked")]
     Gone,
-    /// The key of the lock's holder or of the elected leader was deleted.
+    /// The key of the lock's holder or of the elected leader was deleted, or was put without a
+    /// lease.
     #[error("the owner's key was deleted")]
     KeyDeleted,
     /// The holder released the lease or the lock.

@@ -98,9 +98,10 @@ pub async fn try_lock_all(mutexes: &[Mutex]) -> Result<Option<MultiGuard>, LockE
     }
     let leases = locks.grant_leases().await?;
     let trying = async {
-        for _ in 0..TRIES_MAX {
-            let was_put;
-            (was_put, queues) = locks.enter(&leases, Some(&queues)).await?;
+        for attempt in 1..=TRIES_MAX {
+            let unchanged = (attempt < TRIES_MAX).then_some(&queues[..]);
+            let (was_put, entered) = locks.enter(&leases, unchanged).await?;
+            queues = locks.without_data(entered, &leases).await?;
             // The transaction's conditions may have failed because this client's own keys already
             // exist. This happens if an earlier attempt put the keys, but its answer was lost.
             let held = locks.places.iter().zip(&queues).map(|(place, queue)| {
@@ -204,8 +205,20 @@ impl Locks {
 
     async fn read(&self) -> Result<Vec<Queue>, Error> {
         try_join_all(self.places.iter().map(|place| async {
-            let found = place.entry.client().read(place.entry.queue_of(Want::Alone)).await?;
-            Ok(Queue::new(found, place.entry.prefix()))
+            let queue = place.entry.read_queue(Want::Alone).await?;
+            place.entry.without_data(queue, Want::Alone, None).await
+        }))
+        .await
+    }
+
+    /// Removes the data that would make this call wait from each queue.
+    async fn without_data(
+        &self,
+        queues: Vec<Queue>,
+        leases: &[Lease],
+    ) -> Result<Vec<Queue>, Error> {
+        try_join_all(self.places.iter().zip(queues).map(|(place, queue)| async move {
+            place.entry.without_data(queue, Want::Alone, Some(&place.key(leases))).await
         }))
         .await
     }
@@ -272,7 +285,7 @@ impl Locks {
         let queues = self.places.iter().map(|place| {
             let found = reads.get_mut(place.store).and_then(Iterator::next);
             let found = found.ok_or(Error::Malformed("a transaction's answer without a queue"))?;
-            Ok(Queue::new(found, place.entry.prefix()))
+            Ok(Queue::new(found, place.entry.prefix(), Want::Alone))
         });
         queues.collect()
     }

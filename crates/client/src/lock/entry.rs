@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_api::errors::EtcdError;
+use futures::future::try_join_all;
 use tokio::time::timeout;
 
 use crate::{
@@ -11,10 +12,10 @@ use crate::{
     client::Client,
     consistency::Consistency,
     error::Error,
-    kv::{Get, Keys, Put, Revision},
+    kv::{Get, KeyValue, Keys, Put, Revision},
     lease::{Lease, Loss},
     txn::{Compare, Is, OpAnswer, Txn},
-    watch::{EventKind, Watch, WatchError, Watcher},
+    watch::{Event, EventKind, Watch, WatchError, Watcher},
 };
 
 use super::{
@@ -23,8 +24,11 @@ use super::{
 };
 
 /// Maximum number of attempts in one call of `try_lock`. An attempt fails if another client enters
-/// the queue at the same time.
+/// the queue at the same time, or puts new data below the lock's name. The last attempt therefore
+/// enters the queue in any case, and leaves it if the lock is not free.
 pub(super) const TRIES_MAX: usize = 8;
+/// Maximum number of doubtful keys that a client reads at the same time.
+const READS_MAX: usize = 64;
 
 /// A handle with which a client enters the queue of one lock and waits in it.
 #[derive(Clone, Debug)]
@@ -92,6 +96,8 @@ impl Entry {
         mut queue: Queue,
     ) -> Result<(Revision, Revision), LockError> {
         loop {
+            queue =
+                self.persist(lease, || self.without_data(queue.clone(), want, Some(key))).await?;
             match queue.place(want, key)? {
                 OwnerState::Holds(token) => return Ok((token, queue.revision)),
                 OwnerState::Gone => {
@@ -99,25 +105,79 @@ impl Entry {
                 }
                 OwnerState::Waits(obstacle) => self.wait(lease, obstacle, queue.revision).await?,
             }
-            let get = self.queue_of(want);
-            let found = self.persist(lease, || self.client.read(get.clone())).await?;
-            queue = Queue::new(found, &self.prefix);
+            queue = self.persist(lease, || self.read_queue(want)).await?;
         }
+    }
+
+    /// Reads the queue. It can contain doubtful keys.
+    pub(crate) async fn read_queue(&self, want: Want) -> Result<Queue, Error> {
+        Ok(Queue::new(self.client.read(self.queue_of(want)).await?, &self.prefix, want))
+    }
+
+    /// Removes the data that would make the client with the key `own` wait. If the queue's revision
+    /// is compacted meanwhile, returns a newer queue.
+    pub(super) async fn without_data(
+        &self,
+        mut queue: Queue,
+        want: Want,
+        own: Option<&Bytes>,
+    ) -> Result<Queue, Error> {
+        loop {
+            let doubtful = queue.doubtful(want, own);
+            match self.first_with_lease(&doubtful, queue.revision).await {
+                Ok(first) => {
+                    queue.ignore(&doubtful[..first.map_or(doubtful.len(), |(at, _)| at)]);
+                    return Ok(queue);
+                }
+                Err(error) if error.is(EtcdError::Compacted) => {
+                    queue = self.read_queue(want).await?
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Reads keys in full until one has a lease. Returns its index in `keys`, and its content.
+    pub(crate) async fn first_with_lease(
+        &self,
+        keys: &[Bytes],
+        revision: Revision,
+    ) -> Result<Option<(usize, KeyValue)>, Error> {
+        let mut done = 0;
+        while done < keys.len() {
+            // Usually the first key has a lease, so begin with a single read.
+            let end = keys.len().min(done + done.clamp(1, READS_MAX));
+            let mut reads = Vec::new();
+            for key in &keys[done..end] {
+                reads.push(self.client.read(Get::new(key.clone()).at(revision)));
+            }
+            for found in try_join_all(reads).await? {
+                if let Some(kv) = found.kvs.into_iter().find(|kv| kv.lease.is_some()) {
+                    return Ok(Some((done, kv)));
+                }
+                done += 1;
+            }
+        }
+        Ok(None)
     }
 
     /// Enters the queue only if the client can get the lock without waiting.
     pub(super) async fn try_acquire(&self, want: Want) -> Result<Option<Guard>, LockError> {
-        let mut queue = Queue::new(self.client.read(self.queue_of(want)).await?, &self.prefix);
+        let mut queue = self.without_data(self.read_queue(want).await?, want, None).await?;
         if !queue.admits(want)? {
             return Ok(None);
         }
         let lease = self.client.lease(self.ttl).await?;
         let key = want.key(&self.prefix, lease.id());
         let put = Put::new(key.clone(), want.value()).with_lease(lease.id());
-        for _ in 0..TRIES_MAX {
-            let no_new_entry = self.no_new_entry(queue.revision);
-            let was_put;
-            (was_put, queue) = self.enter(&lease, want, no_new_entry, put.clone()).await?;
+        for attempt in 1..=TRIES_MAX {
+            let condition = if attempt < TRIES_MAX {
+                self.no_new_entry(queue.revision)
+            } else {
+                Compare::absent(key.clone())
+            };
+            let (was_put, entered) = self.enter(&lease, want, condition, put.clone()).await?;
+            queue = self.without_data(entered, want, Some(&key)).await?;
             // The condition `no_new_entry` may have failed because this client's own key already
             // exists. This happens if an earlier attempt put the key, but its answer was lost.
             match queue.place(want, &key)? {
@@ -151,7 +211,9 @@ impl Entry {
         let mut answer =
             self.persist(lease, || self.client.txn_as(Repeat::Same, enter.clone())).await?;
         match answer.answers.pop() {
-            Some(OpAnswer::Get(found)) => Ok((answer.succeeded, Queue::new(found, &self.prefix))),
+            Some(OpAnswer::Get(found)) => {
+                Ok((answer.succeeded, Queue::new(found, &self.prefix, want)))
+            }
             _ => Err(Error::Malformed("a transaction's answer without a read's result").into()),
         }
     }
@@ -172,7 +234,7 @@ impl Entry {
     /// The condition that no client has entered the queue since this revision. Clients that have
     /// left the queue do not matter.
     pub(super) fn no_new_entry(&self, since: Revision) -> Compare {
-        Compare::mod_revision(Keys::prefix(self.prefix.clone()), Is::Less, since.next())
+        Compare::create_revision(Keys::prefix(self.prefix.clone()), Is::Less, since.next())
     }
 
     /// The request that reads the whole queue.
@@ -220,12 +282,12 @@ impl Entry {
             Await::Key(key) => Keys::one(key.clone()),
             Await::AnyOf { .. } => Keys::prefix(self.prefix.clone()),
         };
-        let watcher = self.client.watch(Watch::new(keys).after(judged).deletes_only());
+        let watcher = self.client.watch(Watch::new(keys).after(judged));
         tokio::select! {
-            outcome = until_deleted(watcher, |key| obstacle.is_over(key)) => match outcome {
-                // Either an awaited key was deleted, or the watch may have missed a deletion. In
-                // both cases, the caller reads the queue again.
-                Ok(()) | Err(WatchError::Compacted { .. }) => Ok(()),
+            outcome = until_left(watcher, |key| obstacle.is_over(key)) => match outcome {
+                // Either an awaited key may have left, or the watch may have missed this. In both
+                // cases, the caller reads the queue again.
+                Ok(_) | Err(WatchError::Compacted { .. } | WatchError::HistoryLost { .. }) => Ok(()),
                 Err(error) => Err(LockError::Watch(error)),
             },
             loss = lease.lost() => Err(LockError::Lost(loss)),
@@ -233,16 +295,24 @@ impl Entry {
     }
 }
 
-/// Waits until one of the awaited keys is deleted. `is_awaited` says whether a key is awaited.
-pub(super) async fn until_deleted(
+/// Whether the key of this event may have left the queue. After a put that shows no lease, only a
+/// full read can tell.
+pub(crate) fn may_have_left(event: &Event) -> bool {
+    event.kind == EventKind::Delete || event.kv.lease.is_none()
+}
+
+/// Waits until one of the awaited keys may have left the queue, and returns the kind of that event.
+/// `is_awaited` says whether a key is awaited.
+pub(super) async fn until_left(
     mut watcher: Watcher,
     mut is_awaited: impl FnMut(&Bytes) -> bool,
-) -> Result<(), WatchError> {
+) -> Result<EventKind, WatchError> {
     loop {
-        let batch = watcher.next().await?;
-        let mut deleted = batch.events.iter().filter(|event| event.kind == EventKind::Delete);
-        if deleted.any(|event| is_awaited(event.key())) {
-            return Ok(());
+        let events = watcher.next().await?.events;
+        if let Some(event) =
+            events.iter().find(|event| may_have_left(event) && is_awaited(event.key()))
+        {
+            return Ok(event.kind);
         }
     }
 }

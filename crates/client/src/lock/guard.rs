@@ -19,10 +19,10 @@ use crate::{
     lease::{Lease, LeaseState, Loss},
     moment::Moment,
     txn::{Compare, Is, OpAnswer, Txn, TxnAnswer},
-    watch::{Watch, WatchError},
+    watch::{EventKind, Watch, WatchError},
 };
 
-use super::entry::until_deleted;
+use super::entry::until_left;
 
 /// Maximum number of times that the holder can reenter a lock.
 pub const REENTRIES_MAX: u32 = 64;
@@ -127,7 +127,7 @@ impl Guard {
         Token(self.hold.token.0)
     }
 
-    /// The holder's key in the queue.
+    /// The holder's key in the queue. A put of this key must keep its lease, or the lock is lost.
     #[must_use]
     pub fn key(&self) -> &Bytes {
         &self.hold.key
@@ -233,8 +233,8 @@ impl Drop for Guard {
     }
 }
 
-/// Watches the holder's key. Marks the lock as lost if the key is deleted while the client still
-/// renews the lease. The key existed at revision `seen`.
+/// Watches the holder's key. Marks the lock as lost if the key is deleted or loses its lease,
+/// while the client still renews the lease. The key existed at revision `seen`.
 async fn watch_key(
     client: Client,
     state: Arc<LeaseState>,
@@ -243,12 +243,13 @@ async fn watch_key(
     mut seen: Revision,
 ) {
     loop {
-        let watcher = client.watch(Watch::new(key.clone()).after(seen).deletes_only());
-        match until_deleted(watcher, |_| true).await {
-            Ok(()) => return state.lose(Loss::KeyDeleted),
-            // The server has compacted events that this watch has not seen. One of them may be the
-            // deletion of the key, so the code below reads the key.
-            Err(WatchError::Compacted { .. }) => {}
+        let watcher = client.watch(Watch::new(key.clone()).after(seen));
+        match until_left(watcher, |_| true).await {
+            Ok(EventKind::Delete) => return state.lose(Loss::KeyDeleted),
+            // The key may have lost its lease, or the watch may have missed its deletion. The code
+            // below reads the key.
+            Ok(EventKind::Put)
+            | Err(WatchError::Compacted { .. } | WatchError::HistoryLost { .. }) => {}
             Err(error) => {
                 tracing::debug!(%error, "the owner's key is not watched");
                 return;
@@ -256,11 +257,13 @@ async fn watch_key(
         }
         // A failed read does not show whether the key exists, so try again. Waiting is safe,
         // because the lease still protects the lock.
-        let Ok(found) = client.read(Get::new(key.clone()).keys_only()).await else {
-            tokio::time::sleep(client.config().backoff_max).await;
-            continue;
+        let found = loop {
+            match client.read(Get::new(key.clone())).await {
+                Ok(found) => break found,
+                Err(_) => tokio::time::sleep(client.config().backoff_max).await,
+            }
         };
-        if found.kvs.first().is_none_or(|kv| kv.create_revision != token) {
+        if found.kvs.first().is_none_or(|kv| kv.create_revision != token || kv.lease.is_none()) {
             return state.lose(Loss::KeyDeleted);
         }
         seen = found.revision;

@@ -37,7 +37,9 @@
 //!
 //! # Names
 //!
-//! The keys of lock `a` begin with `a/`.
+//! The keys of lock `a` begin with `a/`, so keep your data elsewhere: for example, protect
+//! `ledger/lines/17` with the lock `ledger/lock`. This client ignores keys without a lease below
+//! `a/`, but has to read them. The lock service and etcd's Go client wait for each key there.
 
 mod all;
 mod entry;
@@ -53,13 +55,11 @@ use crate::{
     client::Client, error::Error, lease::Loss, multi_txn::MultiTxnError, watch::WatchError,
 };
 
-use queue::Want;
-
 pub use all::{lock_all, lock_all_within, try_lock_all};
-pub(crate) use entry::Entry;
+pub(crate) use entry::{Entry, may_have_left};
 pub use guard::{Guard, GuardError, REENTRIES_MAX, Token, TooManyReentries};
 pub use multi_guard::MultiGuard;
-pub(crate) use queue::Queue;
+pub(crate) use queue::Want;
 
 /// Default time after which an unreachable holder loses the lock.
 pub const TTL_DEFAULT: Duration = Duration::from_secs(10);

@@ -12,14 +12,18 @@
 //! ```
 //!
 //! 1. The whole queue is read at one revision. After that, a client's position changes only if a
-//!    key ahead of the client's key is deleted.
+//!    key ahead of the client's key is deleted, or loses its lease.
 //! 2. An exclusive owner holds the lock if its key is the first. A reader holds the lock if no
 //!    exclusive key is ahead. In a semaphore, an owner has a permit if fewer than `capacity` keys
 //!    are ahead.
 //! 3. A client whose key is not in the queue does not hold the lock. Usually its lease has expired.
 //! 4. The queue ignores keys below `name/` that have none of the forms above, for example the keys
-//!    of a lock `name/part`. The queue does not check whether a key has a lease, because a server
-//!    can omit the lease in its answer to a keys-only read.
+//!    of a lock `name/part`.
+//! 5. A key without a lease is data, even if its name has one of these forms, as `name/17` has. But
+//!    a server can omit the lease in a keys-only read and in an event. A key that shows no lease
+//!    there is *doubtful*, and stays in the queue until a full read has shown that it is data.
+
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
@@ -70,10 +74,11 @@ impl Want {
 
 /// A client in the queue. It holds the lock or waits for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Entrant {
-    pub(crate) key: Bytes,
-    pub(crate) created: Revision,
+struct Entrant {
+    key: Bytes,
+    created: Revision,
     is_reader: bool,
+    is_doubtful: bool,
     value: Bytes,
 }
 
@@ -83,11 +88,20 @@ impl Entrant {
         let is_reader = rest.starts_with(b"r-");
         let kinds = [&b"r-"[..], b"w-", b"s-"];
         let lease = kinds.iter().find_map(|kind| rest.strip_prefix(*kind)).unwrap_or(rest);
+        // Go writes a negative id with a sign.
+        let lease = lease.strip_prefix(b"-").unwrap_or(lease);
         let is_lease = (1..=16).contains(&lease.len()) && lease.iter().all(u8::is_ascii_hexdigit);
         if !is_lease {
             return None;
         }
-        Some(Self { key: kv.key, created: kv.create_revision, is_reader, value: kv.value })
+        let is_doubtful = kv.lease.is_none();
+        Some(Self {
+            key: kv.key,
+            created: kv.create_revision,
+            is_reader,
+            is_doubtful,
+            value: kv.value,
+        })
     }
 }
 
@@ -119,19 +133,40 @@ pub(crate) enum OwnerState {
 }
 
 impl Queue {
-    /// Builds the queue from a read of the keys below `prefix`, in any order.
-    pub(crate) fn new(found: Found, prefix: &[u8]) -> Self {
+    /// Builds the queue from the read of the keys below `prefix` that `want` needs. The keys can
+    /// have any order.
+    pub(crate) fn new(found: Found, prefix: &[u8], want: Want) -> Self {
         let mut entrants: Vec<Entrant> =
             found.kvs.into_iter().filter_map(|kv| Entrant::of(kv, prefix)).collect();
+        if want.needs_values() {
+            // The read was a full one.
+            entrants.retain(|entrant| !entrant.is_doubtful);
+        }
         // Sort by create revision, then by key. Keys from the same transaction have the same create
         // revision.
         entrants.sort_by(|a, b| (a.created, &a.key).cmp(&(b.created, &b.key)));
         Self { revision: found.revision, entrants }
     }
 
-    /// The first client in the queue.
-    pub(crate) fn first(&self) -> Option<&Entrant> {
-        self.entrants.first()
+    /// The keys in the order of the queue, including the doubtful ones.
+    pub(crate) fn keys(&self) -> Vec<Bytes> {
+        self.entrants.iter().map(|entrant| entrant.key.clone()).collect()
+    }
+
+    /// The doubtful keys that can make a client wait, the nearest first. The client would wait for
+    /// the first of them that has a lease. If `own` is not in the queue, the client is at its end.
+    pub(crate) fn doubtful(&self, want: Want, own: Option<&Bytes>) -> Vec<Bytes> {
+        let at = self.entrants.iter().position(|entrant| Some(&entrant.key) == own);
+        let ahead = self.entrants[..at.unwrap_or(self.entrants.len())].iter().rev();
+        let obstacles = ahead.filter(|entrant| want != Want::Read || !entrant.is_reader);
+        let doubtful = obstacles.take_while(|entrant| entrant.is_doubtful);
+        doubtful.map(|entrant| entrant.key.clone()).collect()
+    }
+
+    /// Removes keys that a full read has shown to be data.
+    pub(crate) fn ignore(&mut self, data: &[Bytes]) {
+        let data = BTreeSet::from_iter(data);
+        self.entrants.retain(|entrant| !data.contains(&entrant.key));
     }
 
     /// Whether the client with the key `own` holds the lock or waits for it.
@@ -186,7 +221,7 @@ impl Queue {
 }
 
 impl Await {
-    /// Records that a key was deleted. Returns whether the queue must be read again.
+    /// Records that a key may have left the queue. Returns whether the queue must be read again.
     pub(crate) fn is_over(&mut self, deleted: &Bytes) -> bool {
         match self {
             Self::Key(key) => key == deleted,
@@ -213,13 +248,17 @@ mod tests {
             create_revision: Revision(created),
             mod_revision: Revision(created),
             version: 1,
-            lease: None,
+            lease: Some(LeaseId(created)),
         }
     }
 
     fn queue(keys: &[&str]) -> Queue {
         let kvs = keys.iter().zip(2..).map(|(key, created)| kv(key, created, "2")).collect();
-        Queue::new(Found { revision: Revision(99), kvs, more: false, count: 0 }, PREFIX)
+        Queue::new(
+            Found { revision: Revision(99), kvs, more: false, count: 0 },
+            PREFIX,
+            Want::Alone,
+        )
     }
 
     fn place(queue: &Queue, want: Want, own: &'static str) -> OwnerState {
@@ -292,6 +331,19 @@ mod tests {
     fn other_keys_with_the_same_prefix_are_ignored() {
         let queue = queue(&["l/part/a", "l/part/r-b", "l/", "l/page", "l/x-1", "l/r-", "l/c"]);
         assert_eq!(place(&queue, Want::Alone, "l/c"), OwnerState::Holds(Revision(8)));
+    }
+
+    #[test]
+    fn only_the_doubtful_keys_up_to_the_nearest_sure_obstacle_need_a_full_read() {
+        let keys = ["l/1", "l/2", "l/3", "l/r-4", "l/5", "l/6", "l/7"];
+        let mut kvs: Vec<_> = keys.iter().zip(2..).map(|(key, at)| kv(key, at, "")).collect();
+        kvs.iter_mut().filter(|kv| kv.key != "l/2").for_each(|kv| kv.lease = None);
+        let found = Found { revision: Revision(99), kvs, more: false, count: 0 };
+        let queue = Queue::new(found, PREFIX, Want::Alone);
+        let own = Bytes::from("l/6");
+        assert_eq!(queue.doubtful(Want::Alone, Some(&own)), ["l/5", "l/r-4", "l/3"]);
+        assert_eq!(queue.doubtful(Want::Read, None), ["l/7", "l/6", "l/5", "l/3"]);
+        assert_eq!(place(&queue, Want::Alone, "l/6"), waits_for("l/5"));
     }
 
     #[test]
@@ -369,6 +421,7 @@ mod tests {
                 let queue = Queue::new(
                     Found { revision: Revision(now), kvs, more: false, count: 0 },
                     PREFIX,
+                    wants(0, permits),
                 );
                 for (want, kv) in &present {
                     let place = queue.place(*want, &kv.key).unwrap();

@@ -4,10 +4,10 @@
 //! breaks, the server stops, or the server loses its leader. The client asks for all events after
 //! the last revision that the caller has received, so no event is lost or repeated. If the server
 //! has compacted these events, the watch ends with [`WatchError::Compacted`]. In that case, read
-//! the current state, and watch from its revision.
+//! the current state, and watch from its revision. Do the same after [`WatchError::HistoryLost`].
 //!
-//! A watcher has no task and no queue. It reads its stream only when the program asks for more
-//! events. HTTP/2 flow control keeps unread events at the server.
+//! A watcher has no queue, and has a task only until its watch from now on is confirmed. It reads
+//! events only when the program asks for them. HTTP/2 flow control keeps unread events at the server.
 
 mod resume;
 
@@ -15,26 +15,28 @@ use std::future::ready;
 
 use bytes::Bytes;
 use conclave_api::{
+    errors::EtcdError,
     etcdserverpb::{
-        WatchCreateRequest, WatchRequest, WatchResponse, watch_client::WatchClient,
+        ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse, watch_client::WatchClient,
         watch_create_request::FilterType, watch_request::RequestUnion,
     },
     mvccpb,
 };
+use conclave_platform::task::spawn_on;
 use futures::{Stream, StreamExt, stream};
-use tokio::{sync::oneshot, time::timeout};
+use tokio::{sync::oneshot, task::JoinHandle, time::timeout};
 use tonic::{Request, Status, Streaming};
 
 use crate::{
     call::{Attempt, demanding_leader},
     client::Client,
     error::Error,
-    kv::{KeyValue, Keys, Revision},
+    kv::{Get, KeyValue, Keys, Revision},
     login::Token,
     outcome::{Verdict, judge},
 };
 
-use resume::{Resume, Step};
+use resume::{History, Resume, Step};
 
 /// The keys and options of a watch.
 ///
@@ -67,7 +69,8 @@ impl Watch {
     }
 
     /// Starts the watch after this revision. Pass the revision of a read to get all changes since
-    /// that read.
+    /// that read. If the store has not reached the revision, the watch waits for it. But if this
+    /// client has [seen](Client::seen) the revision, the error is [`WatchError::HistoryLost`].
     #[must_use]
     pub fn after(mut self, revision: Revision) -> Self {
         self.start = Some(revision.next());
@@ -165,6 +168,20 @@ pub enum WatchError {
         /// The earliest revision that can still be watched.
         revision: Revision,
     },
+    /// The store no longer has the history that the watch has followed: its revisions have gone
+    /// back, or it has another cluster id. Read the current state, and watch from its revision.
+    ///
+    /// The watch cannot notice a restored store that has the same cluster id, and has passed the
+    /// watch's revision before the watch reconnects. A restore that marks the old revisions as
+    /// compacted causes [`Compacted`](Self::Compacted) instead.
+    #[error(
+        "the store no longer has the history up to revision {revision}, because it was restored or \
+         replaced: read the current data, and watch from its revision"
+    )]
+    HistoryLost {
+        /// The revision up to which the watch has followed the earlier history.
+        revision: Revision,
+    },
     /// The server refuses this watch.
     #[error("the server ended the watch: {reason}")]
     Canceled {
@@ -178,8 +195,9 @@ pub enum WatchError {
 }
 
 impl Client {
-    /// Creates a watch. The stream opens when you first use the watcher, for example with
-    /// [`Watcher::established`].
+    /// Creates a watch. A watch from now on opens its stream at once, in the background, and begins
+    /// when the server has it. To be sure that the watch sees a change, wait for
+    /// [`Watcher::established`] before you make the change, or use [`Watch::after`].
     ///
     /// ```no_run
     /// use conclave_client::{Client, EventKind, Keys, Watch};
@@ -197,15 +215,35 @@ impl Client {
     /// ```
     #[must_use]
     pub fn watch(&self, watch: Watch) -> Watcher {
-        let resume = Resume::new(watch.start);
-        Watcher {
+        let unopened = || Watcher {
             client: self.clone(),
-            request: watch.request,
-            resume,
+            request: watch.request.clone(),
+            resume: Resume::new(watch.start, self.seen()),
+            opening: None,
             open: None,
             established: None,
             ended: None,
+        };
+        if watch.start.is_some() {
+            return unopened();
         }
+        let mut watcher = unopened();
+        let opening = spawn_on(&self.shared.runtime, async move {
+            // The watcher keeps an error, and returns it at its first use.
+            let _ = watcher.confirmation().await;
+            watcher
+        });
+        Watcher { opening: Some(Opening(opening)), ..unopened() }
+    }
+}
+
+/// The task that opens the first stream of a watch from now on. Dropping this value ends the task.
+#[derive(Debug)]
+struct Opening(JoinHandle<Watcher>);
+
+impl Drop for Opening {
+    fn drop(&mut self) {
+        self.0.abort();
     }
 }
 
@@ -225,6 +263,8 @@ pub struct Watcher {
     client: Client,
     request: WatchCreateRequest,
     resume: Resume,
+    /// The result of this task replaces the watcher.
+    opening: Option<Opening>,
     open: Option<Open>,
     established: Option<Revision>,
     ended: Option<WatchError>,
@@ -299,13 +339,25 @@ impl Watcher {
         })
     }
 
-    /// Reads one response, or opens a stream.
+    /// Reads one response, opens a stream, or checks a doubted stream.
     ///
     /// Cancel safe: dropping the future loses no event. An unread response stays in the stream. A
     /// call that opens a stream reads no response.
     async fn advance(&mut self) -> Result<Option<Batch>, WatchError> {
         if let Some(error) = &self.ended {
             return Err(error.clone());
+        }
+        if let Some(Opening(task)) = &mut self.opening {
+            match task.await {
+                Ok(opened) => *self = opened,
+                // The runtime has ended the task, so this watcher must open the stream itself.
+                Err(_) => self.opening = None,
+            }
+            return Ok(None);
+        }
+        if self.open.is_some() && self.resume.is_doubted() {
+            self.check_history().await?;
+            return Ok(None);
         }
         let Some(open) = &mut self.open else {
             self.open_stream().await?;
@@ -352,6 +404,32 @@ impl Watcher {
             Step::End(error) => return Err(self.end(error)),
         }
         Ok(None)
+    }
+
+    /// Finds out whether a doubted stream continues the history that the watch has followed.
+    async fn check_history(&mut self) -> Result<(), WatchError> {
+        let lost = WatchError::HistoryLost { revision: self.resume.position() };
+        let needed = self.resume.needed();
+        let (client, key) = (&self.client, &self.request.key);
+        let checked = match header_at(client, key, Revision(0)).await {
+            Ok(newest) => match self.resume.judge(&newest) {
+                // A restore usually compacts the old revisions, and programs expect that error.
+                History::Other if newest.revision >= needed.0 => {
+                    header_at(client, key, needed).await.map(|_| History::Other)
+                }
+                history => Ok(history),
+            },
+            Err(error) => Err(error),
+        };
+        match checked {
+            // After a compaction, the server ends the watch itself, and names the oldest revision.
+            Ok(History::Same) | Err(Error::Refused(EtcdError::Compacted)) => self.resume.trust(),
+            Ok(History::SameElsewhere) => self.reopen("the stream comes from another cluster"),
+            Ok(History::Shorter | History::Other) => return Err(self.end(lost)),
+            Err(error) if error.is_transient() => self.reopen(&error.reason()),
+            Err(error) => return Err(self.end(WatchError::Refused(error))),
+        }
+        Ok(())
     }
 
     async fn open_stream(&mut self) -> Result<(), WatchError> {
@@ -428,4 +506,13 @@ impl Watcher {
         self.ended = Some(error.clone());
         error
     }
+}
+
+/// The header of a linearizable read, whatever the client's consistency. Revision 0 is the newest
+/// one. The read counts the watch's first key, because the user may read this key.
+async fn header_at(client: &Client, key: &Bytes, at: Revision) -> Result<ResponseHeader, Error> {
+    let key = if key.is_empty() { Bytes::from_static(b"\0") } else { key.clone() };
+    let request = Get::new(key).count_only().at(at).into_request();
+    let call = |way, request| async move { client.kv(way).range(request).await };
+    client.ask(request, call).await?.header.ok_or(Error::Malformed("an answer without a header"))
 }

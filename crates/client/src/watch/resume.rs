@@ -12,8 +12,11 @@
 //!    arrives. If the stream ends first, these events are dropped, and the next stream sends them
 //!    again.
 //! 4. Events before the current position are dropped.
+//! 5. A new stream is *doubted* if it shows another cluster id, or a revision below the watch's
+//!    position. Either the store has another history now, or the stream's member lags. Only a
+//!    linearizable read can tell, and the watch takes no event from the stream before that read.
 
-use conclave_api::etcdserverpb::WatchResponse;
+use conclave_api::etcdserverpb::{ResponseHeader, WatchResponse};
 
 use crate::kv::Revision;
 
@@ -34,6 +37,19 @@ pub(crate) enum Step {
     End(WatchError),
 }
 
+/// What a linearizable read has shown about a doubted stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum History {
+    /// The stream's member only lags.
+    Same,
+    /// The store is the same, but the stream comes from another one.
+    SameElsewhere,
+    /// The store is below the watch's position.
+    Shorter,
+    /// The store has reached the watch's position, but has another cluster id.
+    Other,
+}
+
 /// The state of one watch.
 #[derive(Debug)]
 pub(crate) struct Resume {
@@ -44,12 +60,26 @@ pub(crate) struct Resume {
     /// can follow.
     kept_back: Vec<Event>,
     created: bool,
+    /// The newest revision that the store is known to have had.
+    reached: Revision,
+    /// The cluster id of the first stream. As in a header, 0 means that it is unknown.
+    cluster: u64,
+    /// The cluster id of the current stream, while this stream is doubted.
+    doubted: Option<u64>,
 }
 
 impl Resume {
     /// The state of a watch that starts at the revision `start`. `None` means from now on.
-    pub(crate) fn new(start: Option<Revision>) -> Self {
-        Self { next: start, kept_back: Vec::new(), created: false }
+    /// `reached` is the newest revision that the client has seen.
+    pub(crate) fn new(start: Option<Revision>, reached: Revision) -> Self {
+        Self {
+            next: start,
+            kept_back: Vec::new(),
+            created: false,
+            reached,
+            cluster: 0,
+            doubted: None,
+        }
     }
 
     /// Resets the state for a new stream. Returns the stream's start revision. As in etcd's API, 0
@@ -57,12 +87,50 @@ impl Resume {
     pub(crate) fn open(&mut self) -> i64 {
         self.kept_back.clear();
         self.created = false;
+        self.doubted = None;
         self.next.map_or(0, |next| next.0)
     }
 
     /// Whether the server has confirmed the watch on this stream.
     pub(crate) fn is_created(&self) -> bool {
         self.created
+    }
+
+    /// The revision up to which the watch relies on the store's history. A watch that waits for a
+    /// future revision relies only on what the store has reached.
+    pub(crate) fn position(&self) -> Revision {
+        self.next.map_or(Revision(0), |next| Revision(next.0.saturating_sub(1)).min(self.reached))
+    }
+
+    /// The first revision whose events the watch still needs.
+    pub(crate) fn needed(&self) -> Revision {
+        self.next.unwrap_or_default()
+    }
+
+    pub(crate) fn is_doubted(&self) -> bool {
+        self.doubted.is_some()
+    }
+
+    /// Judges a doubted stream by the header of a linearizable read.
+    pub(crate) fn judge(&self, newest: &ResponseHeader) -> History {
+        if Revision(newest.revision) < self.position() {
+            History::Shorter
+        } else if self.is_other(newest.cluster_id) {
+            History::Other
+        } else if self.doubted.is_some_and(|cluster| self.is_other(cluster)) {
+            History::SameElsewhere
+        } else {
+            History::Same
+        }
+    }
+
+    /// Ends the doubt about the current stream.
+    pub(crate) fn trust(&mut self) {
+        self.doubted = None;
+    }
+
+    fn is_other(&self, cluster: u64) -> bool {
+        cluster != 0 && self.cluster != 0 && cluster != self.cluster
     }
 
     /// Processes a response.
@@ -76,6 +144,14 @@ impl Resume {
         }
         if response.created {
             self.created = true;
+            if self.is_other(header.cluster_id) || revision < self.position() {
+                self.doubted = Some(header.cluster_id);
+            } else {
+                self.reached = self.reached.max(revision);
+            }
+            if self.cluster == 0 {
+                self.cluster = header.cluster_id;
+            }
             // A watch without a start revision starts after the revision in the first confirmation.
             // Later streams have an explicit start revision.
             self.next.get_or_insert(revision.next());
@@ -83,6 +159,9 @@ impl Resume {
         }
         if !self.created {
             return Step::Reopen("events before the watch was created");
+        }
+        if self.is_other(header.cluster_id) {
+            return Step::Reopen("the stream comes from another cluster");
         }
         if response.events.is_empty() && !response.fragment && self.kept_back.is_empty() {
             return self.progress(revision);
@@ -92,7 +171,7 @@ impl Resume {
         else {
             return Step::Reopen("an event without a key");
         };
-        let next = self.next.unwrap_or_default();
+        let next = self.needed();
         self.kept_back.extend(events.into_iter().filter(|event| event.kv.mod_revision >= next));
         let Some(last) = self.kept_back.last().map(|event| event.kv.mod_revision) else {
             return Step::Nothing;
@@ -107,8 +186,7 @@ impl Resume {
         let Some(revision) = events.last().map(|event| event.kv.mod_revision) else {
             return Step::Nothing;
         };
-        self.next = Some(revision.next());
-        Step::Batch(Batch { revision, events })
+        self.deliver(revision, events)
     }
 
     /// Handles the server's report that it has sent all events up to this revision.
@@ -116,8 +194,13 @@ impl Resume {
         if self.next.is_some_and(|next| next > revision) {
             return Step::Nothing;
         }
+        self.deliver(revision, Vec::new())
+    }
+
+    fn deliver(&mut self, revision: Revision, events: Vec<Event>) -> Step {
         self.next = Some(revision.next());
-        Step::Batch(Batch { revision, events: Vec::new() })
+        self.reached = self.reached.max(revision);
+        Step::Batch(Batch { revision, events })
     }
 }
 
@@ -133,10 +216,7 @@ fn canceled(compacted: i64, reason: String) -> Step {
 
 #[cfg(test)]
 mod tests {
-    use conclave_api::{
-        etcdserverpb::ResponseHeader,
-        mvccpb::{self, KeyValue},
-    };
+    use conclave_api::mvccpb::{self, KeyValue};
     use proptest::prelude::*;
 
     use super::*;
@@ -188,7 +268,7 @@ mod tests {
 
     #[test]
     fn a_watch_resumes_from_the_revision_of_its_creation() {
-        let mut resume = Resume::new(None);
+        let mut resume = Resume::new(None, Revision(0));
         assert_eq!(resume.open(), 0);
         assert_eq!(shown(resume.take(created(7))), "created at 7");
         assert_eq!(resume.open(), 8, "from where it was created, not from now on again");
@@ -201,7 +281,7 @@ mod tests {
 
     #[test]
     fn repeated_events_are_dropped() {
-        let mut resume = Resume::new(Some(Revision(5)));
+        let mut resume = Resume::new(Some(Revision(5)), Revision(0));
         assert_eq!(resume.open(), 5);
         resume.take(created(9));
         assert_eq!(shown(resume.take(events(9, &[(5, 0), (6, 0)], false))), "through 6: [5:0 6:0]");
@@ -211,7 +291,7 @@ mod tests {
 
     #[test]
     fn fragments_of_a_revision_are_joined() {
-        let mut resume = Resume::new(Some(Revision(5)));
+        let mut resume = Resume::new(Some(Revision(5)), Revision(0));
         resume.open();
         resume.take(created(9));
         assert_eq!(shown(resume.take(events(9, &[(5, 0), (6, 0)], true))), "through 5: [5:0]");
@@ -224,7 +304,7 @@ mod tests {
 
     #[test]
     fn an_incomplete_revision_is_requested_again() {
-        let mut resume = Resume::new(Some(Revision(5)));
+        let mut resume = Resume::new(Some(Revision(5)), Revision(0));
         resume.open();
         resume.take(created(9));
         assert_eq!(shown(resume.take(events(9, &[(6, 0)], true))), "nothing");
@@ -235,7 +315,7 @@ mod tests {
 
     #[test]
     fn progress_moves_the_start_only_forward() {
-        let mut resume = Resume::new(None);
+        let mut resume = Resume::new(None, Revision(0));
         resume.open();
         resume.take(created(7));
         assert_eq!(shown(resume.take(events(7, &[], false))), "nothing");
@@ -247,7 +327,7 @@ mod tests {
     #[test]
     fn a_watch_ends_after_a_compaction_or_refusal() {
         let canceled = |compact_revision, reason: &str| {
-            let mut resume = Resume::new(Some(Revision(2)));
+            let mut resume = Resume::new(Some(Revision(2)), Revision(0));
             resume.open();
             let cancel_reason = reason.to_owned();
             shown(resume.take(WatchResponse {
@@ -283,7 +363,7 @@ mod tests {
                 .flat_map(|(at, size)| (0..*size).map(move |number| (at as i64 + 2, number)))
                 .collect();
             let top = sizes.len() as i64 + 1;
-            let mut resume = Resume::new(Some(Revision(2)));
+            let mut resume = Resume::new(Some(Revision(2)), Revision(0));
             let (mut seen, mut batches) = (Vec::new(), Vec::new());
             let mut cuts = cuts.into_iter();
             'streams: loop {

@@ -3,7 +3,9 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests may panic too")]
 
+mod histories;
 mod multi_txn;
+mod omitted_leases;
 mod request_ids;
 mod sessions;
 mod spawned;

@@ -6,6 +6,7 @@
 
 mod compactor;
 mod consistency;
+mod data_below_locks;
 mod disarming;
 mod elections;
 mod failover;

@@ -96,6 +96,14 @@ impl Servers {
         server.kill()?;
         server.restart()
     }
+
+    /// Replaces the only server by an empty one with the same address.
+    pub(crate) fn wipe(&mut self) -> Result<()> {
+        let server = &mut self.cluster.servers_mut()[0];
+        server.kill()?;
+        std::fs::remove_dir_all(server.data_dir())?;
+        server.restart()
+    }
 }
 
 /// A single server lets the system choose its peer port. No other member can know this port, so the

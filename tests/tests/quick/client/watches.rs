@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use conclave_client::{
     Client, Config, Event, EventKind, Keys, Put, Revision, Txn, Watch, WatchError, Watcher,
 };
@@ -199,4 +199,38 @@ async fn dropping_a_watcher_ends_its_watch_on_the_server() -> Result<()> {
     testbed::until("the watch counts", async || has_watches(1)).await?;
     drop(watcher);
     testbed::until("the watch ends", async || has_watches(0)).await
+}
+
+#[testbed::test]
+async fn a_watch_from_now_on_sees_a_put_before_its_first_use() -> Result<()> {
+    let servers = Servers::one()?;
+    let client = servers.client()?;
+    let mut watcher = client.watch(Watch::new("a"));
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    let written = client.put("a", "1").await?;
+    assert_eq!(timeout(PATIENCE, watcher.next()).await??.revision, written);
+    Ok(())
+}
+
+#[testbed::test]
+async fn watches_end_if_a_new_cluster_has_the_address() -> Result<()> {
+    let mut servers = Servers::one()?;
+    let client = servers.client()?.with_timeout(PATIENCE);
+    client.put("services/old", "1").await?;
+    let last = client.put("services/old", "2").await?;
+    let mut running = client.watch(Watch::new("a"));
+    running.established().await?;
+    let unused = client.watch(Watch::new("a").after(last));
+    let mut services = example::Services::read(&client).await.expect("the server runs");
+
+    servers.wipe()?;
+    client.put("services/new", "1").await?;
+    for mut watcher in [running, unused] {
+        let ended = timeout(PATIENCE, watcher.next()).await?;
+        let Err(WatchError::HistoryLost { revision }) = ended else { bail!("{ended:?}") };
+        assert_eq!(revision, last);
+    }
+    timeout(PATIENCE, services.follow(&client)).await?.expect("the example continues");
+    ensure!(services.addresses.keys().eq(["services/new"]));
+    Ok(())
 }

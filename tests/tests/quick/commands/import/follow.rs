@@ -280,3 +280,21 @@ async fn without_the_source_an_import_is_not_complete() {
     assert_eq!(keys(&target).await.len(), 2, "the leased key, and the position");
     to.shutdown().await;
 }
+
+#[testbed::test]
+async fn a_source_that_loses_its_data_ends_the_import_and_the_target_keeps_its_keys() {
+    let mut from = Cluster::advertised(1, |_| {}).await;
+    let to = Cluster::advertised(1, |_| {}).await;
+    client(&from).put("key", "1").await.unwrap();
+    let mut running = Running::start(&from, &to, "--follow --overwrite");
+    running.until_at(&client(&from)).await;
+    from.stop(0).await;
+    std::fs::remove_dir_all(&from.configs[0].data_dir).unwrap();
+    from.start_member(0).await;
+
+    let (code, errors) = running.end().await;
+    assert!(code == 1 && errors.contains("the source was restored or replaced"), "{errors}");
+    assert_eq!(client(&to).get("key").await.unwrap().unwrap().value, "1");
+    from.shutdown().await;
+    to.shutdown().await;
+}
