@@ -12,7 +12,7 @@ use crate::{
 /// A node with an empty directory joins the group.
 pub(crate) struct Change<S: State> {
     joins: Rc<Member<S>>,
-    /// `None` if the node replaces itself, because it has lost its directory.
+    /// `None` if the group grows, or if the node has lost its directory and replaces itself.
     leaves: Option<Rc<Member<S>>>,
 }
 
@@ -21,24 +21,39 @@ impl<S: State> Change<S> {
     pub(crate) async fn begin(group: &Group<S>) -> Option<Self> {
         let victim = group.victim();
         let change = match group.draw(0..4) {
-            // Of two members, one alone is no quorum.
-            0 if group.simulation.nodes >= 3 => {
+            // Of two voters, one alone is no quorum.
+            0 if group.simulation.nodes >= 3 || victim.never_votes => {
                 story::event(&format!("{} crashes, and loses its directory", victim.name));
                 victim.kill().await;
                 fs::remove_dir_all(&victim.directory).expect("the directory can be removed");
                 Self { joins: victim, leaves: None }
             }
-            1 => Self { joins: group.new_member(), leaves: Some(victim) },
+            1 => Self { joins: group.new_member(victim.never_votes), leaves: Some(victim) },
             _ => return None,
         };
         group.start(&change.joins);
         Some(change)
     }
 
+    /// Starts a further non-voter.
+    pub(crate) fn begin_non_voter(group: &Group<S>) -> Self {
+        let joins = group.new_member(true);
+        group.start(&joins);
+        Self { joins, leaves: None }
+    }
+
     /// Repeats `add`, and then `remove`, until each has succeeded.
     pub(crate) async fn carry_out(&self, group: &Group<S>) {
         group.pause(0..2_000).await;
-        repeat(group, "add", &self.joins, async |node, address| node.add(&address).await).await;
+        if self.joins.never_votes {
+            let add = async |node: Node<S>, address: String| node.add_non_voter(&address).await;
+            repeat(group, "add_non_voter", &self.joins, add).await;
+        } else {
+            repeat(group, "add", &self.joins, async |node, address| node.add(&address).await).await;
+        }
+        // A node refuses to start if its list has no other member that it knows. In a group of
+        // two, the old list names only the node that is about to leave.
+        group.update_peers();
         let Some(leaves) = &self.leaves else { return };
         leaves.expect_removal();
         repeat(group, "remove", leaves, async |node, address| match node.remove(&address).await {
@@ -63,7 +78,7 @@ async fn repeat<S: State>(
     subject: &Rc<Member<S>>,
     request: impl AsyncFnOnce(Node<S>, String) -> Result<(), MemberError> + Copy + Send + 'static,
 ) {
-    story::event(&format!("the operator begins to {verb} {}", subject.name));
+    story::event(&format!("the operator begins to call {verb}({})", subject.name));
     loop {
         let address = subject.address.clone();
         if let Some(member) = group.any_running()

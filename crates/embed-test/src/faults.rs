@@ -1,12 +1,13 @@
 //! Chooses the faults of a round, and ends them.
 
-use std::time::Duration;
+use std::{rc::Rc, time::Duration};
 
 use conclave_embed::State;
 use futures::future::join_all;
 use testbed::{Loss, Process, Speed, Work};
 
 use crate::{
+    absences,
     group::{Group, Member},
     story,
 };
@@ -15,7 +16,10 @@ use crate::{
 pub(crate) async fn cause_and_end<S: State>(group: &Group<S>) {
     group.pause(200..1_000).await;
     for _ in 0..group.draw(1..4) {
-        let cuts_links = cause(group, &group.victim()).await;
+        // A fault does most harm between a command and its reply.
+        let proposer = if group.draw(0..4) == 0 { group.proposer().await } else { None };
+        let victim = proposer.unwrap_or_else(|| group.victim());
+        let cuts_links = cause(group, &victim).await;
         // A request has 10 s by default, so only a longer cut leaves its outcome unknown.
         match group.draw(0..4) {
             0 => group.pause(0..500).await,
@@ -39,13 +43,13 @@ pub(crate) fn end<S: State>(group: &Group<S>) {
     }
 }
 
-/// Returns whether the fault cuts links.
-async fn cause<S: State>(group: &Group<S>, victim: &Member<S>) -> bool {
+/// Returns whether the fault leaves links cut.
+async fn cause<S: State>(group: &Group<S>, victim: &Rc<Member<S>>) -> bool {
     let name = &victim.name;
     let members = group.members();
     let others = members.iter().map(|member| member.name.as_str()).filter(|other| other != name);
     let is_down = victim.process.borrow().is_none();
-    match group.draw(0..12) {
+    match group.draw(0..17) {
         _ if is_down => group.start(victim),
         0 | 1 => {
             story::event(&format!("{name} crashes, and loses its unsynced writes"));
@@ -82,6 +86,8 @@ async fn cause<S: State>(group: &Group<S>, victim: &Member<S>) -> bool {
                 testbed::set_loss(other, name, Loss::Percent(30));
             }
         }
+        7..=9 => absences::stay_away(group, Rc::clone(victim)).await,
+        10 | 11 => absences::miss_own_command(group, Rc::clone(victim)).await,
         _ => {
             cut_links(group, name, others.collect());
             return true;
@@ -110,7 +116,7 @@ fn cut_links<S: State>(group: &Group<S>, victim: &str, mut others: Vec<&str>) {
     }
 }
 
-fn cut(senders: &[&str], receivers: &[&str]) {
+pub(crate) fn cut(senders: &[&str], receivers: &[&str]) {
     if senders.is_empty() || receivers.is_empty() {
         return;
     }

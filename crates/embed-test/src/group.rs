@@ -12,13 +12,13 @@ use std::{
     time::Duration,
 };
 
-use conclave_embed::{Builder, Node, State};
+use conclave_embed::{Builder, Node, State, probe::Recording};
 use fastrand::Rng;
 use parking_lot::Mutex;
 use testbed::Process;
 use tokio::{
     sync::watch,
-    task::JoinHandle,
+    task::{AbortHandle, JoinHandle},
     time::{sleep, timeout},
 };
 
@@ -37,8 +37,13 @@ pub(crate) struct Group<S: State> {
     /// Whether the clients and the work of the nodes run.
     pub(crate) is_busy: watch::Sender<bool>,
     pub(crate) random: RefCell<Rng>,
+    /// A member that gets no new calls, because it is away for long.
+    pub(crate) absent: RefCell<Option<Rc<Member<S>>>>,
+    /// The handlers of remote requests. A handler can run on after its client has given up.
+    pub(crate) handlers: RefCell<Vec<AbortHandle>>,
+    pub(crate) commands: Recording,
     past_commands: Arc<AtomicU64>,
-    directory: PathBuf,
+    pub(crate) directory: PathBuf,
     names_used: Cell<u16>,
     /// The number of commands between two saves of the state.
     save_entries: u64,
@@ -48,6 +53,7 @@ pub(crate) struct Member<S: State> {
     pub(crate) name: String,
     pub(crate) address: String,
     pub(crate) directory: PathBuf,
+    pub(crate) never_votes: bool,
     pub(crate) peers: RefCell<Vec<String>>,
     /// `None` while the node is down.
     pub(crate) process: RefCell<Option<Process>>,
@@ -63,6 +69,9 @@ impl<S: State> Group<S> {
             is_busy: watch::Sender::new(false),
             save_entries: random.u64(5..40),
             random: RefCell::new(random),
+            absent: RefCell::default(),
+            handlers: RefCell::default(),
+            commands: Recording::default(),
             past_commands: Arc::default(),
             directory,
             names_used: Cell::new(0),
@@ -95,22 +104,42 @@ impl<S: State> Group<S> {
     /// A random member. Every other time, it is the leader.
     pub(crate) fn victim(&self) -> Rc<Member<S>> {
         let members = self.members();
-        let leads = |node: Node<S>| node.leader().as_deref() == Some(node.address());
-        match members.iter().find(|member| member.node().is_some_and(leads)) {
+        match members.iter().find(|member| member.leads()) {
             Some(leader) if self.draw(0..2) == 0 => Rc::clone(leader),
             _ => Rc::clone(&members[self.draw(0..members.len() as u64) as usize]),
         }
     }
 
-    /// A random member whose node runs.
+    /// Waits for up to a second until a member has a command under way.
+    pub(crate) async fn proposer(&self) -> Option<Rc<Member<S>>> {
+        let proposes = |node: Node<S>| node.metrics().commands_pending > 0;
+        for _ in 0..500 {
+            let found =
+                self.members().into_iter().find(|member| member.node().is_some_and(proposes));
+            if found.is_some() {
+                return found;
+            }
+            sleep(Duration::from_millis(2)).await;
+        }
+        None
+    }
+
+    /// Whether a client would send a call to this member.
+    pub(crate) fn takes_calls(&self, member: &Rc<Member<S>>) -> bool {
+        let is_absent =
+            self.absent.borrow().as_ref().is_some_and(|absent| Rc::ptr_eq(absent, member));
+        member.node().is_some() && !is_absent
+    }
+
+    /// A random member that takes calls.
     pub(crate) fn any_running(&self) -> Option<Rc<Member<S>>> {
         let mut members = self.members();
-        members.retain(|member| member.node().is_some());
+        members.retain(|member| self.takes_calls(member));
         self.random.borrow_mut().choice(members)
     }
 
     /// Lists a further machine. Its node does not run yet.
-    pub(crate) fn new_member(&self) -> Rc<Member<S>> {
+    pub(crate) fn new_member(&self, never_votes: bool) -> Rc<Member<S>> {
         let number = self.names_used.get() + 1;
         self.names_used.set(number);
         let name = format!("n{number}");
@@ -118,6 +147,7 @@ impl<S: State> Group<S> {
             address: format!("{name}.localhost:{}", 7000 + number),
             directory: self.directory.join(&name),
             name,
+            never_votes,
             peers: RefCell::default(),
             process: RefCell::default(),
             shared: Arc::new(Mutex::new(Shared { node: None, may_be_removed: false })),
@@ -141,15 +171,17 @@ impl<S: State> Group<S> {
         }
         story::event(&format!("{} starts", member.name));
         let builder = Builder::new(&member.directory, &member.address, &*member.peers.borrow())
-            .start_timeout(2 * RECOVERY_MAX)
+            .start_timeout(4 * RECOVERY_MAX)
             .checkpoint(|policy| policy.entries = self.save_entries)
             .settings(|settings| {
                 settings.compaction_margin_entries = 2;
                 settings.compaction_lag_entries_max = 10;
             });
+        let builder = self.commands.attach(builder);
         let program = Program {
             simulation: Arc::clone(&self.simulation),
             name: member.name.clone(),
+            never_votes: member.never_votes,
             shared: Arc::clone(&member.shared),
             is_busy: self.is_busy.subscribe(),
             past_commands: Arc::clone(&self.past_commands),
@@ -177,6 +209,11 @@ impl<S: State> Member<S> {
     pub(crate) fn node(&self) -> Option<Node<S>> {
         self.process.borrow().as_ref()?;
         self.shared.lock().node.clone()
+    }
+
+    /// Whether the node believes that it leads.
+    pub(crate) fn leads(&self) -> bool {
+        self.node().is_some_and(|node| node.leader().as_ref() == Some(&self.address))
     }
 
     /// Runs code in the process of the running node. The code ends if the node stops.

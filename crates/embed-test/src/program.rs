@@ -26,6 +26,7 @@ pub(crate) struct Shared<S: State> {
 pub(crate) struct Program<S: State> {
     pub(crate) simulation: Arc<Simulation<S>>,
     pub(crate) name: String,
+    pub(crate) never_votes: bool,
     pub(crate) shared: Arc<Mutex<Shared<S>>>,
     pub(crate) is_busy: watch::Receiver<bool>,
     /// The successful commands of all nodes that have ended.
@@ -71,6 +72,7 @@ impl<S: State> Program<S> {
         while let Ok(leader) = leaders.changed().await {
             if leader.is_some_and(|leader| leader.is_local) {
                 story::event(&format!("{} leads", self.name));
+                assert!(!self.never_votes, "{} leads, although it is a non-voter", self.name);
             }
         }
     }

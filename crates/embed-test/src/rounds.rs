@@ -1,6 +1,6 @@
 //! Runs one seed. A *round* has calls and faults, then a recovery, and then the checks.
 
-use std::{cell::Cell, path::PathBuf, pin::pin, time::Duration};
+use std::{cell::Cell, path::PathBuf, pin::pin, rc::Rc, time::Duration};
 
 use conclave_embed::{Node, State};
 use futures::future::{join, maybe_done};
@@ -23,13 +23,18 @@ pub(crate) fn run<S: State>(simulation: Simulation<S>, seed: u64, directory: Pat
     let rounds = simulation.rounds;
     let command = format!("CONCLAVE_SEED={seed} cargo test");
     Run { seed, limit: ROUND_MAX * rounds, command }.execute(async move || {
-        let group = Group::new(simulation, seed, directory);
+        let group = Rc::new(Group::new(simulation, seed, directory));
         for _ in 0..group.simulation.nodes {
-            group.new_member();
+            group.new_member(false);
         }
         group.update_peers();
         faults::end(&group);
         recover(&group).await;
+        for _ in 0..group.simulation.non_voters {
+            let change = Change::begin_non_voter(&group);
+            group.in_time("a non-voter does not join", change.carry_out(&group)).await;
+            recover(&group).await;
+        }
         let calls = Cell::new(0);
         for round in 1..=rounds {
             story::event(&format!("round {round} begins"));
@@ -44,6 +49,9 @@ pub(crate) fn run<S: State>(simulation: Simulation<S>, seed: u64, directory: Pat
             "no command has succeeded, so the checks have seen only the first state; look at the \
              results of the calls"
         );
+        let scratch = group.directory.join("check");
+        let check_file = || (group.simulation.check_file)(&group.commands, &scratch);
+        story::running("`check_file_machine`", check_file);
     });
 }
 
@@ -71,15 +79,19 @@ async fn disturb<S: State>(group: &Group<S>) {
     group.is_busy.send_replace(false);
 }
 
-/// Waits until each node has applied all acknowledged commands, and all members vote.
+/// Waits until each node has applied all acknowledged commands, and each member has its role.
 async fn recover<S: State>(group: &Group<S>) {
-    let mut wanted = group.addresses();
+    let role = |member: &Rc<Member<S>>| (member.address.clone(), member.never_votes);
+    let mut wanted: Vec<_> = group.members().iter().map(role).collect();
     wanted.sort();
     let is_well = async |member: &Member<S>| {
         let reading = member.run(async |node| node.read(|_| ()).await.map(|()| node.members()));
         let members = reading?.await.ok()??.ok()?;
-        let all_vote = members.iter().all(|member| member.votes && !member.leaves);
-        Some(all_vote && members.iter().map(|member| &member.address).eq(&wanted))
+        let is_settled =
+            members.iter().all(|member| member.votes != member.never_votes && !member.leaves);
+        let roles: Vec<_> =
+            members.into_iter().map(|member| (member.address, member.never_votes)).collect();
+        Some(is_settled && roles == wanted)
     };
     let waiting = async {
         for member in group.members() {

@@ -1,22 +1,45 @@
 //! The description of a program and of its test.
 
-use std::{fmt, fmt::Debug, ops::Range, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    fmt::Debug,
+    ops::Range,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
-use conclave_embed::{Builder, Machine, Node, State};
+use conclave_embed::{Builder, Machine, Node, State, probe::Recording};
 use futures::{FutureExt as _, future::LocalBoxFuture};
 
-use crate::{Call, difference::difference, rounds, seeds};
+use crate::{Call, Remote, difference::difference, rounds, seeds, story};
 
 /// A round usually takes less than a second.
 const ROUND_REAL_TIME_MAX: Duration = Duration::from_secs(60);
 
-pub(crate) type Client<S> =
-    Arc<dyn Fn(Node<S>, Call) -> LocalBoxFuture<'static, String> + Send + Sync>;
+/// The code of a client. It reaches the group through `P`, and returns its result as a text.
+pub(crate) type Code<P> = Arc<dyn Fn(P, Call) -> LocalBoxFuture<'static, String> + Send + Sync>;
+type CheckFile = Box<dyn Fn(&Recording, &Path) + Send + Sync>;
 type Work<S> = Box<dyn Fn(Node<S>) -> LocalBoxFuture<'static, String> + Send + Sync>;
 type Check<S> = Box<dyn Fn(&<S as State>::View) + Send + Sync>;
 /// Returns the differing parts of two states, as texts.
 type Compare<S> =
     Box<dyn Fn(&<S as State>::View, &<S as State>::View) -> Option<[String; 2]> + Send + Sync>;
+
+pub(crate) enum Client<S: State> {
+    OnNode(Code<Node<S>>),
+    Remote(Code<Remote<S>>),
+}
+
+fn code_of<P: 'static, T: Debug>(
+    call: impl AsyncFn(P, Call) -> T + Send + Sync + 'static,
+) -> Code<P> {
+    let call = Arc::new(call);
+    Arc::new(move |access, facts| {
+        let call = Arc::clone(&call);
+        async move { format!("{:?}", call(access, facts).await) }.boxed_local()
+    })
+}
 
 /// A test of a program under faults. See the [crate's documentation](crate).
 #[must_use = "a simulation does nothing until `run`"]
@@ -25,12 +48,14 @@ pub struct Simulation<S: State> {
     pub(crate) compare: Compare<S>,
     /// Only a state in memory can be saved and restored outside a node.
     pub(crate) check_save: Check<S>,
+    pub(crate) check_file: CheckFile,
     pub(crate) configure: Box<dyn Fn(Builder) -> Builder + Send + Sync>,
     pub(crate) clients: Vec<Client<S>>,
     pub(crate) work: Vec<Work<S>>,
     pub(crate) invariants: Vec<Check<S>>,
     pub(crate) quiet_checks: Vec<Check<S>>,
     pub(crate) nodes: usize,
+    pub(crate) non_voters: usize,
     pub(crate) rounds: u32,
     seeds: Range<u64>,
 }
@@ -77,11 +102,23 @@ impl<S: State> Simulation<S> {
     /// A simulation of an [`InFile`](conclave_embed::InFile) or an
     /// [`OnDisk`](conclave_embed::OnDisk). Each start of a node calls `first_state`. `view` reads
     /// the contents of a state, which must be equal on all nodes.
+    ///
+    /// For an `InFile`, each seed ends with
+    /// [`check_file_machine`](conclave_embed::check_file_machine), which gets the first commands
+    /// of that seed.
     pub fn on_disk<V: PartialEq + Debug>(
         first_state: impl Fn() -> S + Send + Sync + 'static,
         view: impl Fn(&S::View) -> V + Send + Sync + 'static,
     ) -> Self {
+        let view = Arc::new(view);
+        let shared = Arc::clone(&view);
+        let check_file = Box::new(move |commands: &Recording, directory: &Path| {
+            let view = Arc::clone(&shared);
+            // The check also reads a new file. `view` may need a table that a command creates.
+            commands.check::<S, _>(directory, move |state| story::tolerating(|| view(state)));
+        });
         Self {
+            check_file,
             first_state: Box::new(first_state),
             compare: Box::new(move |one, other| difference(&view(one), &view(other))),
             check_save: Box::new(|_| {}),
@@ -91,6 +128,7 @@ impl<S: State> Simulation<S> {
             invariants: Vec::new(),
             quiet_checks: Vec::new(),
             nodes: 3,
+            non_voters: 0,
             rounds: 4,
             seeds: 1..21,
         }
@@ -107,12 +145,21 @@ impl<S: State> Simulation<S> {
         count: usize,
         call: impl AsyncFn(Node<S>, Call) -> T + Send + Sync + 'static,
     ) -> Self {
-        let call = Arc::new(call);
-        let client: Client<S> = Arc::new(move |node, facts| {
-            let call = Arc::clone(&call);
-            async move { format!("{:?}", call(node, facts).await) }.boxed_local()
-        });
-        self.clients.extend(vec![client; count]);
+        let code = code_of(call);
+        self.clients.extend((0..count).map(|_| Client::OnNode(Arc::clone(&code))));
+        self
+    }
+
+    /// Like [`clients`](Self::clients), but these clients run on a machine of their own, and
+    /// outlive every node. A call reaches the nodes with [`Remote::request`]. If a request gets no
+    /// answer, the call can repeat it, as a real client would.
+    pub fn remote_clients<T: Debug>(
+        mut self,
+        count: usize,
+        call: impl AsyncFn(Remote<S>, Call) -> T + Send + Sync + 'static,
+    ) -> Self {
+        let code = code_of(call);
+        self.clients.extend((0..count).map(|_| Client::Remote(Arc::clone(&code))));
         self
     }
 
@@ -151,13 +198,23 @@ impl<S: State> Simulation<S> {
         Self { configure: Box::new(change), ..self }
     }
 
-    /// The number of members. While a member is replaced, the group has one more. Default 3.
+    /// The number of voters. While a member is replaced, the group has one more. Default 3.
     ///
     /// # Panics
     /// If the number is not between 1 and 9.
     pub fn nodes(self, nodes: usize) -> Self {
         assert!((1..=9).contains(&nodes), "a simulation has 1 to 9 nodes, not {nodes}");
         Self { nodes, ..self }
+    }
+
+    /// The number of [members that never vote](Node::add_non_voter). They get calls, work and
+    /// faults like the voters, and the operator replaces them too. Default 0.
+    ///
+    /// # Panics
+    /// If the number is above 9.
+    pub fn non_voters(self, non_voters: usize) -> Self {
+        assert!(non_voters <= 9, "a simulation has at most 9 non-voters, not {non_voters}");
+        Self { non_voters, ..self }
     }
 
     /// The number of rounds of faults in each seed. Default 4.
@@ -204,6 +261,7 @@ impl<S: State> Debug for Simulation<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Simulation")
             .field("nodes", &self.nodes)
+            .field("non_voters", &self.non_voters)
             .field("rounds", &self.rounds)
             .field("seeds", &self.seeds)
             .finish_non_exhaustive()

@@ -1,10 +1,15 @@
 //! Records what happens in the one seed of this process, and reports its first panic.
 
 use std::{
-    cell::RefCell, collections::VecDeque, env, future::poll_fn, panic::PanicHookInfo, path::Path,
+    cell::RefCell,
+    collections::VecDeque,
+    env,
+    future::poll_fn,
+    panic::{self, AssertUnwindSafe, PanicHookInfo},
+    path::Path,
+    pin::pin,
 };
 
-use futures::future::LocalBoxFuture;
 use parking_lot::Mutex;
 
 /// A report has all faults, but only this many lines about calls.
@@ -69,8 +74,18 @@ pub(crate) fn running<T>(what: &str, code: impl FnOnce() -> T) -> T {
 }
 
 /// Runs a future of the user. If the future panics, the report names it as `what`.
-pub(crate) async fn named(what: &str, mut future: LocalBoxFuture<'_, String>) -> String {
+pub(crate) async fn named<T>(what: &str, future: impl Future<Output = T>) -> T {
+    let mut future = pin!(future);
     poll_fn(|context| running(what, || future.as_mut().poll(context))).await
+}
+
+/// Runs code of the user that may panic without failing the seed. `None` after a panic.
+pub(crate) fn tolerating<T>(code: impl FnOnce() -> T) -> Option<T> {
+    let hook = panic::take_hook();
+    panic::set_hook(Box::new(|_| {}));
+    let result = panic::catch_unwind(AssertUnwindSafe(code));
+    panic::set_hook(hook);
+    result.ok()
 }
 
 /// The reason and the story. `None` after the first panic, because the others follow from it.

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Each line of the input is a query, or statements that run as one transaction. The lines
-//! `.add ADDRESS`, `.remove ADDRESS` and `.backup FILE` manage the group.
+//! `.add ADDRESS`, `.add_non_voter ADDRESS`, `.remove ADDRESS` and `.backup FILE` manage the group.
 
 use std::{io::stdin, path::Path};
 
@@ -132,6 +132,7 @@ fn refuse_local_effects(context: AuthContext<'_>) -> Authorization {
 async fn answer(node: &Node<InFile<Database>>, line: &str) -> Result<String, StorageError> {
     match line.split_once(' ') {
         Some((".add", address)) => node.add(address).await?,
+        Some((".add_non_voter", address)) => node.add_non_voter(address).await?,
         Some((".remove", address)) => node.remove(address).await?,
         Some((".backup", path)) => node.back_up(path).await?,
         Some((word, _)) if word.eq_ignore_ascii_case("select") => {

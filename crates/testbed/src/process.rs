@@ -180,6 +180,15 @@ impl Process {
         waiting.into_iter().flatten().for_each(Waker::wake);
     }
 
+    /// Like [`resume`](Self::resume), but the task that became ready last runs first. A long timer
+    /// then fires before the short ones have noticed the pause.
+    pub fn resume_backwards(&self) {
+        if let Some(waiting) = &mut self.0.state.lock().paused {
+            waiting.reverse();
+        }
+        self.resume();
+    }
+
     /// Whether the process has exited or was killed.
     pub fn has_ended(&self) -> bool {
         self.0.end.borrow().is_some()

@@ -20,12 +20,16 @@ pub(crate) enum Mistake {
     OrderOfHashMap,
     UnsavedField,
     RepeatAfterUnknown,
+    RepeatAfterReplyLost,
+    RepeatAtAnotherNode,
     DecisionFromLocalRead,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Bank {
     mistake: Option<Mistake>,
+    /// Whether `apply` ignores an invoice that is paid.
+    ignores_repeats: bool,
     /// How often each invoice was paid.
     payments: HashMap<u64, u32>,
     /// A sum over the seconds of all payments.
@@ -51,6 +55,9 @@ impl Machine for Bank {
     type Reply = ();
 
     fn apply(&mut self, pay: Pay) {
+        if self.ignores_repeats && self.payments.contains_key(&pay.invoice) {
+            return;
+        }
         let makes = |mistake| self.mistake == Some(mistake);
         *self.payments.entry(pay.invoice).or_default() += 1;
         self.seconds += if makes(Mistake::ClockInApply) { second() } else { pay.second };
@@ -86,6 +93,16 @@ async fn pay_new(
     outcome.map(|()| books.acknowledged.lock().push(call.number()))
 }
 
+/// `ReplyLost` means that the invoice is paid.
+async fn pay_once(node: Node<Bank>, invoice: u64, repeats: bool) -> Result<(), RequestError> {
+    loop {
+        match node.propose_once(Pay { invoice, second: second() }).await {
+            Err(RequestError::ReplyLost) if repeats => {}
+            outcome => return outcome,
+        }
+    }
+}
+
 /// Answers a reminder for an invoice whose payment was acknowledged.
 async fn answer_reminder(
     node: Node<Bank>,
@@ -98,6 +115,39 @@ async fn answer_reminder(
     if is_paid { Ok(()) } else { pay(&node, invoice).await }
 }
 
+fn no_invoice_is_paid_twice(bank: &Bank) {
+    let twice = bank.payments.iter().find(|(_, count)| **count > 1);
+    assert_eq!(twice, None, "an invoice was paid twice");
+}
+
+/// One client pays with `propose_once`. No other client fills the log while this one waits.
+pub(crate) fn with_propose_once(mistake: Option<Mistake>) -> Simulation<Bank> {
+    let repeats = mistake == Some(Mistake::RepeatAfterReplyLost);
+    Simulation::new(Bank::default)
+        .clients(1, async move |node, call| pay_once(node, call.number(), repeats).await)
+        .invariant(no_invoice_is_paid_twice)
+}
+
+/// The clients repeat a request until a node answers. `propose_once` does not protect them.
+pub(crate) fn with_remote_clients(mistake: Option<Mistake>) -> Simulation<Bank> {
+    let ignores_repeats = mistake != Some(Mistake::RepeatAtAnotherNode);
+    let [payers, books] = std::array::repeat(Arc::<Books>::default());
+    Simulation::new(move || Bank { ignores_repeats, ..Bank::default() })
+        .remote_clients(2, async move |remote, call| {
+            let invoice = call.number();
+            payers.begun.fetch_add(1, Relaxed);
+            let handler = async move |node| pay_once(node, invoice, false).await;
+            while !matches!(remote.request(handler).await, Some(Ok(()))) {}
+            payers.acknowledged.lock().push(invoice);
+        })
+        .invariant(no_invoice_is_paid_twice)
+        .when_quiet(move |bank| {
+            // No crash has ended a call.
+            let begun = books.begun.load(Relaxed) as usize;
+            assert_eq!((books.acknowledged.lock().len(), bank.payments.len()), (begun, begun));
+        })
+}
+
 pub(crate) fn simulation(mistake: Option<Mistake>) -> Simulation<Bank> {
     let [payers, reminded, books] = std::array::repeat(Arc::<Books>::default());
     let repeats = mistake == Some(Mistake::RepeatAfterUnknown);
@@ -105,10 +155,7 @@ pub(crate) fn simulation(mistake: Option<Mistake>) -> Simulation<Bank> {
     Simulation::new(move || Bank { mistake, ..Bank::default() })
         .clients(3, async move |node, call| pay_new(node, call, &payers, repeats).await)
         .clients(1, async move |node, _| answer_reminder(node, &reminded, is_local).await)
-        .invariant(|bank| {
-            let twice = bank.payments.iter().find(|(_, count)| **count > 1);
-            assert_eq!(twice, None, "an invoice was paid twice");
-        })
+        .invariant(no_invoice_is_paid_twice)
         .when_quiet(move |bank| {
             let acknowledged = books.acknowledged.lock();
             let lost = acknowledged.iter().find(|invoice| !bank.payments.contains_key(invoice));

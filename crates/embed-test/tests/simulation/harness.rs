@@ -55,6 +55,7 @@ fn the_seeds_have_every_kind_of_fault() {
         "loses its directory",
         "shuts down",
         "freezes",
+        "is back",
         ", each ",
         "of their packets",
         "no packet gets",
@@ -65,6 +66,23 @@ fn the_seeds_have_every_kind_of_fault() {
         "1 passed",
     ] {
         assert!(log.contains(kind), "no line has {kind:?}");
+    }
+}
+
+#[test]
+#[ignore = "long: many seeds"]
+fn a_remote_client_repeats_at_another_node_what_has_ended_with_its_node() {
+    let variables = [("CONCLAVE_SEED", "1..9"), ("CONCLAVE_LOG", "info")];
+    let log = output_of("right::remote_clients_that_repeat_with_an_id_pass", &variables);
+    // Each request has lines such as "a request of call 7 on n2 begins".
+    let steps = log.lines().filter_map(|line| line.split_once("a request of call "));
+    let steps: Vec<Vec<_>> = steps.map(|(_, step)| step.splitn(4, ' ').collect()).collect();
+    for end in ["ends with its node", "loses its connection"] {
+        let is_repeated_elsewhere = |(nth, step): (usize, &Vec<&str>)| {
+            let next = steps[nth + 1..].iter().find(|later| later[0] == step[0]);
+            step[3] == end && next.is_some_and(|next| next[3] == "begins" && next[2] != step[2])
+        };
+        assert!(steps.iter().enumerate().any(is_repeated_elsewhere), "{end}");
     }
 }
 

@@ -4,6 +4,7 @@
 
 mod bank;
 mod harness;
+mod leases;
 mod mistakes;
 mod on_disk;
 mod right;

@@ -12,22 +12,26 @@ use conclave_embed::{
 };
 use conclave_embed_test::Simulation;
 
+const NONE: u8 = 0;
+const COUNTS_IN_MEMORY: u8 = 1;
+const FREEZES_LATE: u8 = 2;
+
 /// A file with the position in its first line, and a line for each sold seat.
-struct Seats<const COUNTS_IN_MEMORY: bool> {
+struct Seats<const MISTAKE: u8> {
     path: PathBuf,
     position: Vec<u8>,
     sales: String,
     next_seat: usize,
 }
 
-impl<const COUNTS_IN_MEMORY: bool> Seats<COUNTS_IN_MEMORY> {
+impl<const MISTAKE: u8> Seats<MISTAKE> {
     fn text(&self) -> String {
         let position: Vec<_> = self.position.iter().map(u8::to_string).collect();
         format!("{}\n{}", position.join(" "), self.sales)
     }
 }
 
-impl<const COUNTS_IN_MEMORY: bool> FileMachine for Seats<COUNTS_IN_MEMORY> {
+impl<const MISTAKE: u8> FileMachine for Seats<MISTAKE> {
     type Command = u64;
     type Reply = ();
 
@@ -36,7 +40,7 @@ impl<const COUNTS_IN_MEMORY: bool> FileMachine for Seats<COUNTS_IN_MEMORY> {
         let (position, sales) = text.split_once('\n').ok_or("the file has no position")?;
         let position =
             position.split_whitespace().map(str::parse).collect::<Result<Vec<u8>, _>>()?;
-        let next_seat = if COUNTS_IN_MEMORY { 0 } else { sales.lines().count() };
+        let next_seat = if MISTAKE == COUNTS_IN_MEMORY { 0 } else { sales.lines().count() };
         fs::write(path, &text)?;
         Ok(Self { path: path.to_owned(), position, sales: sales.to_owned(), next_seat })
     }
@@ -58,13 +62,17 @@ impl<const COUNTS_IN_MEMORY: bool> FileMachine for Seats<COUNTS_IN_MEMORY> {
     }
 
     fn freeze(&self) -> Result<Frozen, StorageError> {
+        if MISTAKE == FREEZES_LATE {
+            let path = self.path.clone();
+            return Ok(Box::new(move |copy| Ok(fs::copy(path, copy).map(drop)?)));
+        }
         let text = self.text();
         Ok(Box::new(move |copy| Ok(fs::write(copy, text)?)))
     }
 }
 
-fn in_file<const COUNTS_IN_MEMORY: bool>() -> Simulation<InFile<Seats<COUNTS_IN_MEMORY>>> {
-    Simulation::on_disk(InFile::<Seats<COUNTS_IN_MEMORY>>::new, |seats| seats.sales.clone())
+fn in_file<const MISTAKE: u8>() -> Simulation<InFile<Seats<MISTAKE>>> {
+    Simulation::on_disk(InFile::<Seats<MISTAKE>>::new, |seats| seats.sales.clone())
         .clients(3, async |node, call| node.propose_once(call.number()).await)
         .when_quiet(|seats| {
             let sales = seats.sales.lines().filter_map(|sale| sale.split_once(' '));
@@ -99,7 +107,7 @@ fn in_map() -> Simulation<OnDisk<MapReader>> {
 }
 
 fn both_kinds_pass(engine: Engine, seeds: Range<u64>) {
-    in_file::<false>().configure(move |node| node.engine(engine)).seeds(seeds.clone()).run();
+    in_file::<NONE>().configure(move |node| node.engine(engine)).seeds(seeds.clone()).run();
     in_map().configure(move |node| node.engine(engine)).seeds(seeds).run();
 }
 
@@ -118,5 +126,21 @@ fn right_programs_pass_many_seeds() {
 #[test]
 #[should_panic = "their states differ"]
 fn a_value_that_the_file_lacks_is_found() {
-    in_file::<true>().run();
+    in_file::<COUNTS_IN_MEMORY>().run();
+}
+
+#[test]
+#[should_panic = "a snapshot must have the state at the slot"]
+fn a_late_read_in_freeze_is_found() {
+    in_file::<FREEZES_LATE>().run();
+}
+
+#[test]
+fn a_view_may_fail_before_the_first_command() {
+    let view = |seats: &Seats<NONE>| seats.sales.lines().last().unwrap().to_owned();
+    Simulation::on_disk(InFile::<Seats<NONE>>::new, view)
+        .clients(3, async |node, call| node.propose_once(call.number()).await)
+        .rounds(1)
+        .seeds(1..2)
+        .run();
 }

@@ -6,7 +6,7 @@ use conclave_embed::{Engine, Machine, Node, RequestError};
 use conclave_embed_test::Simulation;
 use serde::{Deserialize, Serialize};
 
-use crate::bank::simulation;
+use crate::bank::{simulation, with_propose_once, with_remote_clients};
 
 #[test]
 fn a_right_program_passes_on_both_engines() {
@@ -16,7 +16,7 @@ fn a_right_program_passes_on_both_engines() {
 }
 
 fn passes_many_seeds(engine: Engine) {
-    for (nodes, seeds) in [(3, 100..120), (5, 200..204), (2, 300..303), (1, 400..403)] {
+    for (nodes, seeds) in [(3, 100..120), (5, 200..204)] {
         simulation(None).configure(move |node| node.engine(engine)).nodes(nodes).seeds(seeds).run();
     }
 }
@@ -31,6 +31,40 @@ fn a_right_program_passes_many_seeds_with_raft() {
 #[ignore = "long: many seeds"]
 fn a_right_program_passes_many_seeds_with_paxos() {
     passes_many_seeds(Engine::Paxos);
+}
+
+#[test]
+#[ignore = "long: many seeds"]
+fn a_program_that_accepts_a_lost_reply_passes() {
+    with_propose_once(None).run();
+}
+
+#[test]
+#[ignore = "long: many seeds"]
+fn remote_clients_that_repeat_with_an_id_pass() {
+    with_remote_clients(None).run();
+}
+
+/// The members change in each group, and a node must then start with a list that has one of them.
+#[test]
+#[ignore = "long: many seeds"]
+fn a_right_program_passes_on_one_or_two_nodes() {
+    for engine in [Engine::Raft, Engine::Paxos] {
+        for nodes in [2, 1] {
+            simulation(None).configure(move |node| node.engine(engine)).nodes(nodes).run();
+        }
+    }
+}
+
+#[test]
+#[ignore = "long: many seeds"]
+fn a_right_program_passes_with_non_voters() {
+    for engine in [Engine::Raft, Engine::Paxos] {
+        for (nodes, non_voters) in [(3, 2), (2, 1), (1, 1)] {
+            let group = simulation(None).nodes(nodes).non_voters(non_voters);
+            group.configure(move |node| node.engine(engine)).seeds(1..5).run();
+        }
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
