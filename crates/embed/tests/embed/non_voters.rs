@@ -310,7 +310,10 @@ async fn listen_as_released(address: &str) -> TcpTransport {
 async fn non_voters_and_nodes_of_0_2_0_never_meet_in_a_group() {
     let group = Group::new(3, Engine::Raft);
     let mut nodes = start_voters(&group).await;
-    let is_refused_for = |outcome, expected: &str| matches!(outcome, Err(MemberError::Outdated { address, .. }) if address == expected);
+    let is_refused_for = |outcome: Result<(), MemberError>, expected: &str| match outcome {
+        Err(MemberError::Outdated { address, .. }) => address == expected,
+        _ => false,
+    };
     let extra = Extra::new(&group, 3);
     let adding = async {
         let third = &group.addresses[2];
