@@ -16,7 +16,7 @@ use conclave_platform::task::spawn;
 use conclave_replica::Handle;
 use conclave_shard::Shard;
 use conclave_storage::{LsmEngine, LsmOptions, VolatileDisk, Wal, WalOptions};
-use conclave_transport::MemoryNetwork;
+use conclave_transport::{Link, MemoryNetwork};
 use conclave_twopc::{
     DecisionLog, Epoch, Participant as _, ParticipantId, Patience, Transaction, TxnId,
 };
@@ -30,7 +30,7 @@ use super::{Engine, NODES, Numbers, PAXOS, Part, RAFT, decode, numbers, start};
 const DECISIONS: u64 = 4;
 const SHARDS: [u64; 3] = [1, 2, 3];
 const ACCOUNTS: u64 = 6;
-const CLIENTS: usize = 2;
+const CLIENTS: usize = 3;
 const FAULTS: usize = 12;
 
 /// Each group lies on three nodes.
@@ -52,6 +52,8 @@ struct Transfer {
 struct History {
     transfers: Vec<Transfer>,
     audits: usize,
+    /// The clients hurry just before a fault, so that it meets transactions in each phase.
+    is_rush: bool,
     is_over: bool,
 }
 
@@ -144,6 +146,8 @@ impl Cluster {
     }
 
     async fn fault(&mut self, number: usize) {
+        self.history.lock().is_rush = true;
+        sleep(Duration::from_millis(60)).await;
         let shard = self.random.choice(SHARDS).unwrap();
         let victim = match number % 6 {
             0 => self.coordinator(false).await,
@@ -151,6 +155,7 @@ impl Cluster {
             2 | 3 => self.leader(shard).await,
             _ => self.leader(DECISIONS).await,
         };
+        self.history.lock().is_rush = false;
         match number % 6 {
             3 => self.set_cut(victim, true),
             5 => {
@@ -199,7 +204,12 @@ async fn client(node: Running, history: Arc<Mutex<History>>, mut random: Rng) {
         } else {
             transfer(&node, &history, &mut random).await;
         }
-        sleep(Duration::from_millis(random.u64(..600))).await;
+        sleep(Duration::from_millis(1)).await;
+        for _ in 0..random.u32(..60) {
+            if !history.lock().is_rush {
+                sleep(Duration::from_millis(40)).await;
+            }
+        }
     }
 }
 
@@ -265,6 +275,16 @@ fn check_atomicity(history: &History, found: &BTreeMap<u64, Numbers>) {
     assert_eq!(*found, expected);
 }
 
+/// Without a delay, a transaction would take no virtual time, and no fault could interrupt it.
+fn memory_network() -> MemoryNetwork {
+    let network = MemoryNetwork::new();
+    let link = Link { cut: false, delay: Duration::from_millis(1) };
+    for from in (1..=NODES).map(NodeId) {
+        (1..=NODES).for_each(|to| network.set_link(from, NodeId(to), link));
+    }
+    network
+}
+
 async fn simulate(engine: Engine, network: Option<MemoryNetwork>) {
     let root = tempfile::tempdir().unwrap();
     let mut cluster = Cluster {
@@ -282,6 +302,7 @@ async fn simulate(engine: Engine, network: Option<MemoryNetwork>) {
     }
 
     // The last coordinator stays dead, so the others must free its locks.
+    cluster.history.lock().is_rush = true;
     let victim = cluster.coordinator(false).await;
     cluster.kill(victim).await;
     cluster.history.lock().is_over = true;
@@ -307,7 +328,9 @@ async fn simulate(engine: Engine, network: Option<MemoryNetwork>) {
 
     let history = cluster.history.lock();
     check_atomicity(&history, &found);
-    let count = |answer| history.transfers.iter().filter(|t| t.has_committed == answer).count();
+    let count = |answer| {
+        history.transfers.iter().filter(|transfer| transfer.has_committed == answer).count()
+    };
     let [committed, aborted, unknown] = [Some(true), Some(false), None].map(count);
     println!(
         "{committed} committed, {aborted} aborted, {unknown} unknown, {} audits",
@@ -315,6 +338,7 @@ async fn simulate(engine: Engine, network: Option<MemoryNetwork>) {
     );
     assert!(committed > 100 && aborted > 0 && unknown > 0 && history.audits > 0);
     assert!(testbed::has_logged(&["resolved a transaction in doubt"]));
+    assert!(testbed::has_logged(&["snapshot installed"]));
 }
 
 #[testbed::test]
@@ -332,11 +356,11 @@ async fn transfers_stay_atomic_on_paxos_over_tcp() {
 #[testbed::test]
 #[ignore = "long: five nodes under faults"]
 async fn transfers_stay_atomic_on_raft_in_memory() {
-    simulate(RAFT, Some(MemoryNetwork::new())).await;
+    simulate(RAFT, Some(memory_network())).await;
 }
 
 #[testbed::test]
 #[ignore = "long: five nodes under faults"]
 async fn transfers_stay_atomic_on_paxos_in_memory() {
-    simulate(PAXOS, Some(MemoryNetwork::new())).await;
+    simulate(PAXOS, Some(memory_network())).await;
 }
