@@ -16,6 +16,7 @@ use serde::de::DeserializeOwned;
 
 use crate::{
     BoxError,
+    batch::Batcher,
     decisions::{Command, Query},
     encoding::{decode, encode},
 };
@@ -32,18 +33,18 @@ type Answer<'a, T> = BoxFuture<'a, Result<T, LogError>>;
 /// of the group. It cannot have its own part in a transaction.
 #[derive(Debug)]
 pub struct GroupLog {
-    group: Arc<dyn GroupClient>,
+    batcher: Batcher,
 }
 
 impl GroupLog {
     /// Calls a group whose replicas run [`Machine::decision_log`](crate::Machine::decision_log).
     #[must_use]
     pub fn new(group: Arc<dyn GroupClient>) -> Self {
-        Self { group }
+        Self { batcher: Batcher::new(group) }
     }
 
     async fn ask<T: DeserializeOwned>(&self, command: Bytes) -> Result<T, LogError> {
-        match self.group.propose(command).await {
+        match self.batcher.propose(command).await {
             Ok(reply) => Ok(decode::<Result<T, LogRefusal>>(&reply).map_err(unavailable)??),
             Err(CallError::TooLarge) => Err(LogRefusal::Full.into()),
             Err(why) => Err(unavailable(why)),
@@ -89,7 +90,7 @@ impl DecisionLog for GroupLog {
     fn unfinished(&self, own: Epoch, after: TxnId, limit: usize) -> Answer<'_, Vec<Unfinished>> {
         let query: Query = (own, after, limit);
         Box::pin(async move {
-            let reply = self.group.read(encode(&query)).await.map_err(unavailable)?;
+            let reply = self.batcher.group.read(encode(&query)).await.map_err(unavailable)?;
             decode(&reply).map_err(unavailable)
         })
     }

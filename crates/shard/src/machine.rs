@@ -17,12 +17,21 @@ use conclave_storage::{
 };
 use serde::Serialize;
 
-use crate::{BoxError, Resource, decisions::Outcomes, encoding::encode, votes::Votes};
+use crate::{
+    BoxError, Resource,
+    batch::{self, BATCH},
+    decisions::Outcomes,
+    encoding::encode,
+    votes::Votes,
+};
 
 /// The saved state is stored in chunks. The key of each is this prefix and its number.
 const SAVED: &[u8] = b"s";
 /// A snapshot travels in pieces, and a piece cannot divide a value.
 const CHUNK_BYTES: usize = 64 << 10;
+/// After results of this size, the rest of a batch is skipped, and its callers send their commands
+/// again. Otherwise the reply could be too large for the network.
+const BATCH_RESULT_BYTES_MAX: usize = 1 << 20;
 
 /// The state in memory of a shard or of a decision log.
 pub(crate) trait State: Send + Sync {
@@ -48,26 +57,32 @@ pub(crate) trait State: Send + Sync {
 /// Answers the clients of this node. They differ between replicas, so they must not change the
 /// effect of a command.
 pub(crate) struct Callers<'a> {
-    current: ProposalId,
+    /// The caller of the current entry, if it waits on this node.
+    current: Option<ProposalId>,
+    is_batch: bool,
+    reply: Option<Bytes>,
+    /// The size of the results of the current entry. It is the same on all replicas.
+    pub(crate) result_bytes: usize,
     waits: &'a dyn Fn(ProposalId) -> bool,
-    replies: &'a mut Replies,
     late: &'a mut LateReplies,
 }
 
 impl Callers<'_> {
     /// Answers the command that is being applied.
     pub(crate) fn reply(&mut self, reply: &impl Serialize) {
-        if (self.waits)(self.current) {
-            self.replies.push((self.current, encode(reply)));
+        if self.current.is_some() {
+            self.reply = Some(encode(reply));
         }
     }
 
     /// Adds the caller of this command to `postponed`, and removes callers that have given up.
     pub(crate) fn postpone(&mut self, postponed: &mut Vec<ProposalId>) {
         postponed.retain(|id| (self.waits)(*id));
-        if (self.waits)(self.current) {
-            postponed.push(self.current);
-            self.late.postponed.push(self.current);
+        if let Some(current) = self.current
+            && !self.is_batch
+        {
+            postponed.push(current);
+            self.late.postponed.push(current);
         }
     }
 
@@ -139,6 +154,35 @@ fn lock(state: &RwLock<dyn State>) -> RwLockWriteGuard<'_, dyn State + 'static> 
     state.write().expect("the host does not use a state machine after its panic")
 }
 
+/// Returns the reply, if a client of this node waits for it and it is not postponed.
+fn apply_entry(
+    state: &mut dyn State,
+    map: &mut Map,
+    entry: &Entry,
+    waits: &dyn Fn(ProposalId) -> bool,
+    late: &mut LateReplies,
+) -> Result<Option<Bytes>, StateError> {
+    let current = waits(entry.id).then_some(entry.id);
+    let commands = entry.payload.strip_prefix(&[BATCH]);
+    let is_batch = commands.is_some();
+    let mut callers = Callers { current, is_batch, reply: None, result_bytes: 0, waits, late };
+    let Some(commands) = commands else {
+        state.apply(map, &entry.payload, &mut callers)?;
+        return Ok(callers.reply);
+    };
+    let mut replies = current.map(|_| Vec::new());
+    for command in batch::items(commands) {
+        state.apply(map, command, &mut callers)?;
+        if let Some(replies) = &mut replies {
+            batch::push(replies, &callers.reply.take().unwrap_or_default());
+        }
+        if callers.result_bytes > BATCH_RESULT_BYTES_MAX {
+            break;
+        }
+    }
+    Ok(replies.map(Bytes::from))
+}
+
 fn chunk_key(number: u32) -> Vec<u8> {
     [SAVED, &number.to_be_bytes()].concat()
 }
@@ -177,14 +221,12 @@ impl StateMachine for Machine {
         replies: &mut Replies,
     ) {
         let mut state = lock(&self.state);
-        let mut callers =
-            Callers { current: ProposalId::NONE, waits, replies, late: &mut self.late };
         self.map.change(|map| {
             for entry in entries.iter().filter(|entry| entry.kind == Kind::Command) {
-                callers.current = entry.id;
-                if let Err(why) = state.apply(map, &entry.payload, &mut callers) {
+                match apply_entry(&mut *state, map, entry, waits, &mut self.late) {
+                    Ok(reply) => replies.extend(reply.map(|reply| (entry.id, reply))),
                     // The panic poisons the locks, so no reader sees half of the command.
-                    panic!("cannot apply the command in slot {}: {why}", entry.slot);
+                    Err(why) => panic!("cannot apply the command in slot {}: {why}", entry.slot),
                 }
             }
         });

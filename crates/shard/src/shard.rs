@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     BoxError,
+    batch::Batcher,
     encoding::{decode, encode},
     votes::Query,
 };
@@ -29,7 +30,7 @@ type Answer<'a, T> = BoxFuture<'a, Result<T, ParticipantError>>;
 /// with or without a replica of the group.
 #[derive(Debug)]
 pub struct Shard {
-    group: Arc<dyn GroupClient>,
+    batcher: Batcher,
     /// When this value first saw each prepared transaction. The replicas read no clock, and the
     /// clocks of two nodes are never compared.
     first_seen: Mutex<BTreeMap<TxnId, Instant>>,
@@ -39,7 +40,7 @@ impl Shard {
     /// Calls a group whose replicas run [`Machine::shard`](crate::Machine::shard).
     #[must_use]
     pub fn new(group: Arc<dyn GroupClient>) -> Self {
-        Self { group, first_seen: Mutex::default() }
+        Self { batcher: Batcher::new(group), first_seen: Mutex::default() }
     }
 
     /// Runs a part that changes nothing, and returns its result. The read adds no entry to the log,
@@ -66,12 +67,21 @@ impl Shard {
     }
 
     async fn query<T: DeserializeOwned>(&self, query: &Query) -> Result<T, ParticipantError> {
-        let reply = self.group.read(encode(query)).await.map_err(unavailable)?;
+        let reply = self.batcher.group.read(encode(query)).await.map_err(unavailable)?;
         decode(&reply).map_err(unavailable)
     }
 
     async fn ask(&self, txn: TxnId, request: Request) -> Result<Reply, ParticipantError> {
-        match self.group.propose(encode(&(txn, request))).await {
+        let command = encode(&(txn, &request));
+        let reply = match request {
+            // A part that waits for locks would hold back the replies of its whole batch.
+            Request::Prepare { patience: Patience::InTurn, .. }
+            | Request::CommitOnePhase { patience: Patience::InTurn, .. } => {
+                self.batcher.group.propose(command).await
+            }
+            _ => self.batcher.propose(command).await,
+        };
+        match reply {
             Ok(reply) => decode(&reply).map_err(unavailable),
             // The coordinator must not repeat the request, because it can never succeed.
             Err(why @ CallError::TooLarge) => Err(Refusal::Rejected(why.to_string().into()).into()),

@@ -17,6 +17,7 @@ use serde::de::DeserializeOwned;
 
 use crate::{
     BoxError, Keys, Machine, Resource,
+    batch::{self, BATCH},
     decisions::{Command, EPOCHS_MAX},
     encoding::{decode, encode},
     votes::{ANSWER_BYTES_MAX, Query, REMEMBERED_MAX},
@@ -66,6 +67,12 @@ fn alone(sequence: u64, part: &str, patience: Patience) -> Bytes {
 
 fn finish(sequence: u64, outcome: Outcome) -> Bytes {
     encode(&(txn(sequence), Request::Finish { outcome, receipt: Bytes::new() }))
+}
+
+fn batch(commands: &[Bytes]) -> Bytes {
+    let mut entry = vec![BATCH];
+    commands.iter().for_each(|command| batch::push(&mut entry, command));
+    entry.into()
 }
 
 fn open(owner: &str) -> Bytes {
@@ -183,6 +190,8 @@ fn the_machine_of_a_shard_conforms() {
         prepare(6, "d=6", NOW),
         finish(3, Outcome::Abort),
         prepare(7, "c?", NOW),
+        batch(&[alone(8, "e=8", NOW), "nonsense".into(), alone(9, "c=9", IN_TURN)]),
+        batch(&[alone(10, "f=1", NOW), alone(11, "g=1", NOW)]).slice(..60),
     ];
     conforms(&commands, SHARD);
 }
@@ -423,6 +432,7 @@ fn the_formats_stay_the_same() {
             lines.push(format!("{} = {}", key.escape_ascii(), value.escape_ascii()));
         }
     }
+    lines.push(batch(&["ab".into(), "c".into()]).escape_ascii().to_string());
     let found = lines.join("\n");
     assert!(found == include_str!("../testdata/format-1.txt").trim_end(), "\n{found}");
 }

@@ -247,6 +247,15 @@ fn manager(resource: &dyn Resource, records: Vec<ResourceRecord>) -> ResourceMan
     manager.with_answer_bytes_max(ANSWER_BYTES_MAX)
 }
 
+fn result_bytes(reply: &Reply) -> usize {
+    match reply {
+        Reply::Prepared(vote) => vote.value.len(),
+        Reply::Alone(done) => done.value.len(),
+        Reply::Refused(Refusal::Rejected(reason)) => reason.len(),
+        _ => 0,
+    }
+}
+
 fn write(map: &mut Map, writes: Writes) -> Result<(), StateError> {
     for (key, value) in writes {
         match value {
@@ -277,7 +286,10 @@ impl State for Votes {
         let is_waiting = self.waiters.contains_key(&txn);
         let reply = if is_waiting { None } else { self.handle(map, (txn, request), None)? };
         match reply {
-            Some(reply) => callers.reply(&reply),
+            Some(reply) => {
+                callers.result_bytes += result_bytes(&reply);
+                callers.reply(&reply);
+            }
             None => callers.postpone(&mut self.waiter(txn).callers),
         }
         self.resume_waiters(map, callers)

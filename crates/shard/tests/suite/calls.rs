@@ -11,6 +11,7 @@ use conclave_transport::MemoryNetwork;
 use conclave_twopc::{
     DecisionLog, Epoch, Outcome, Participant as _, ParticipantError, Patience, Refusal, TxnId,
 };
+use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
@@ -135,4 +136,32 @@ async fn a_node_reports_a_wrong_start_and_the_end_of_a_replica() {
     assert!(matches!(nowhere, Err(NodeError::NoNodes(_))));
     nodes[0].handle().stop_group(GROUP).await;
     assert!(matches!(nodes[0].failed().await, NodeError::Ended(GROUP, _)));
+}
+
+#[testbed::test]
+async fn concurrent_commands_share_an_entry_and_each_gets_its_own_reply() {
+    let nodes = start_all(&disks()).await;
+    let shard = remote_shard(&nodes).await;
+    let run = |sequence, part: Part| {
+        shard.commit_one_phase(txn(sequence), Bytes::new(), part.encode(), Patience::None)
+    };
+    // Five results with these names are too large for one reply.
+    let names = (0..40).map(|number| (format!("{number}{}", "x".repeat(50_000)), 1));
+    run(1, Part::Add(names.collect())).await.unwrap();
+    nodes[0].handle().read_barrier(GROUP).await.unwrap();
+    let before = nodes[0].handle().applied(GROUP);
+
+    let amount = |sequence: u64| if sequence.is_multiple_of(2) { 1 } else { -1_000 };
+    let adds = (2..50).map(|sequence| Part::Add([("a".to_owned(), amount(sequence))].into()));
+    let replies = join_all((2..).zip(adds).map(|(sequence, part)| run(sequence, part))).await;
+    for (sequence, reply) in (2..).zip(replies) {
+        assert_eq!(reply.is_ok(), amount(sequence) > 0);
+    }
+    nodes[0].handle().read_barrier(GROUP).await.unwrap();
+    assert!(nodes[0].handle().applied(GROUP).0 - before.0 < 10);
+
+    for listed in join_all((50..55).map(|sequence| run(sequence, Part::List(String::new())))).await
+    {
+        assert_eq!(decode(&listed.unwrap().value)["a"], 24);
+    }
 }
