@@ -288,8 +288,8 @@ impl ResourceManager {
     }
 
     /// Limits the size of the remembered answers to one-phase commits. By default, only their
-    /// number is limited. Above `bytes_max`, the participant drops its oldest answers, and refuses a
-    /// repeated request for one of them as [late](Refusal::Late).
+    /// number is limited. Above `bytes_max`, the participant drops its oldest answers, and refuses
+    /// a repeated request for one of them as [late](Refusal::Late).
     #[must_use]
     pub fn with_answer_bytes_max(mut self, bytes_max: usize) -> Self {
         self.memory.limit_answers(bytes_max);
