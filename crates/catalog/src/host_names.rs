@@ -1,6 +1,6 @@
 //! Finds the name of a store in the host name that a client uses.
 
-use std::net::IpAddr;
+use core::net::IpAddr;
 
 use crate::Reader;
 

@@ -70,8 +70,8 @@ pub fn check_authority(der: &[u8], own: &[&Path]) -> Result<Certificate, Authori
     Ok(found)
 }
 
-/// Finds the authorities that have signed another one, among certificates in DER form. Each pair has
-/// the key of the signer first.
+/// Finds the authorities that have signed another one, among certificates in DER form. Each pair
+/// has the key of the signer first.
 pub fn signed_among<'a>(authorities: impl IntoIterator<Item = &'a [u8]>) -> Vec<(KeyId, KeyId)> {
     let all = Vec::from_iter(authorities.into_iter().flat_map(Certificate::parse));
     let mut by_name = BTreeMap::<_, Vec<_>>::new();

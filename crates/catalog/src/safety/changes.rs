@@ -1,9 +1,9 @@
 //! Says which stores a change of stores or of access would harm.
 //!
-//! The check has no rule for each command. It applies the changes to a copy of the catalog, and asks
-//! for each client at work which store its next call would reach, before and afterwards. A
-//! difference is a harm, whatever has caused it. Three more harms need no client, because they would
-//! let somebody in later:
+//! The check has no rule for each command. It applies the changes to a copy of the catalog, and
+//! asks for each client at work which store its next call would reach, before and afterwards. A
+//! difference is a harm, whatever has caused it. Three more harms need no client, because they
+//! would let somebody in later:
 //!
 //! - a revoked name returns;
 //! - the authority of one store has signed that of another;

@@ -1,4 +1,4 @@
-//! Applies planned changes to a copy of the catalog, with the code that would apply them in earnest.
+//! Applies planned changes to a copy of the catalog, with the code that applies the real ones.
 //!
 //! The copy gets only what decides who can use a store. It has no places for new stores, for
 //! example, so that a lack of nodes cannot hide a harm.

@@ -7,7 +7,8 @@
 //! the current state, and watch from its revision. Do the same after [`WatchError::HistoryLost`].
 //!
 //! A watcher has no queue, and has a task only until its watch from now on is confirmed. It reads
-//! events only when the program asks for them. HTTP/2 flow control keeps unread events at the server.
+//! events only when the program asks for them. HTTP/2 flow control keeps unread events at the
+//! server.
 
 mod resume;
 

@@ -60,7 +60,8 @@ const GROUP_SHIFT: u32 = 44;
 /// This bit of a request's id is set if the shell itself answers, and not the [`Answerer`].
 const FOR_SHELL: u64 = 1 << 43;
 /// The bits between this position and [`FOR_SHELL`] hold the low bits of the node's epoch. Without
-/// them, a restarted node could take a late answer to its earlier run for the answer to a new request.
+/// them, a restarted node could take a late answer to its earlier run for the answer to a new
+/// request.
 const EPOCH_SHIFT: u32 = 32;
 
 /// The number of places for this node's unanswered requests. A group must leave as many places free

@@ -44,7 +44,8 @@ struct Node {
     tcp: Option<Arc<TcpTransport>>,
 }
 
-/// The state counts how often each command was applied. A query is a command, and returns its count.
+/// The state counts how often each command was applied. A query is a command, and returns its
+/// count.
 struct Cluster {
     engine: Engine,
     network: Network,

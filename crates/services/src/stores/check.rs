@@ -23,8 +23,8 @@ const CLOSING: Duration = Duration::from_millis(250);
 
 /// Asks the members which clients use them.
 pub trait ClientsOfMembers: Send + Sync {
-    /// The clients at work on a member, which can be this one. Fails if the member is silent, or too
-    /// old for the question.
+    /// The clients at work on a member, which can be this one. Fails if the member is silent, or
+    /// too old for the question.
     fn at_work(&self, member: u64) -> BoxFuture<'_, Result<Vec<Clients>, Status>>;
 }
 

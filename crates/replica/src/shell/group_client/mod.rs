@@ -39,7 +39,8 @@ pub type CallFuture<'a> = Pin<Box<dyn Future<Output = Result<Bytes, CallError>> 
 /// The failure of the function that [answers queries](Handle::serve). The caller gets its text.
 pub type QueryError = Box<dyn Error + Send + Sync>;
 
-/// Proposes to a group and reads from it, wherever its replicas are. [`Handle::client`] returns one.
+/// Proposes to a group and reads from it, wherever its replicas are. [`Handle::client`] returns
+/// one.
 pub trait GroupClient: Send + Sync + fmt::Debug {
     /// Proposes a command, and returns the reply of the state machine. The command is applied at
     /// most once. If the caller drops the future, the outcome is unknown.
@@ -120,8 +121,8 @@ impl Handle {
     /// which member answers.
     ///
     /// Each call ends after `timeout` at the latest. Until then, the client repeats reads, and
-    /// commands that a member has refused. If a member with a command is silent for two seconds, the
-    /// call fails with [`CallError::Unknown`], and the next call uses another member.
+    /// commands that a member has refused. If a member with a command is silent for two seconds,
+    /// the call fails with [`CallError::Unknown`], and the next call uses another member.
     #[must_use]
     pub fn client(
         &self,
