@@ -293,9 +293,14 @@ impl Backups {
     async fn find_clear(&self, catalog: &Reader) -> io::Result<ClearFiles> {
         let has_keys = |group| !catalog.encryption(group).recipients.is_empty();
         let encrypts_all = has_keys(DEFAULT);
-        // The name also covers the stores that the rewinds of a store have replaced.
-        let stores = catalog.stores().into_iter().filter(|store| has_keys(GroupId(store.group)));
-        let names: BTreeSet<String> = stores.map(|store| store.name.clone()).collect();
+        // The name also covers the stores that the rewinds of a store have replaced. Such a store
+        // can have keys although the active one has none.
+        let mut stores = catalog.stores();
+        stores.retain(|store| {
+            let holder = catalog.named(&store.name);
+            has_keys(GroupId(holder.map_or(store.group, |active| active.group)))
+        });
+        let names: BTreeSet<String> = stores.iter().map(|store| store.name.clone()).collect();
         if !encrypts_all && names.is_empty() {
             return Ok(ClearFiles::default());
         }

@@ -378,3 +378,18 @@ async fn status_names_the_back_ups_in_clear_text_until_they_have_expired() {
     site.run("status").await;
     assert!(!super::contains(&site.path("backup"), VALUE));
 }
+
+#[testbed::test]
+async fn the_key_of_a_replaced_store_does_not_make_the_present_back_ups_a_problem() {
+    let keys = tempfile::tempdir().unwrap();
+    let site = Site::start(1, "").await;
+    site.fill().await;
+    let file = site.path("a.db");
+    site.run(&format!("snapshot save {} --store=a", file.display())).await;
+    site.run(&format!("store set a --archive-recipient={}", keygen(&keys, "a").await.0)).await;
+    site.run(&format!("store replace a {}", file.display())).await;
+    site.run("store set a --archive-recipient=default").await;
+    sleep(25 * SECOND).await;
+    site.run("status").await;
+    site.cluster.shutdown().await;
+}
