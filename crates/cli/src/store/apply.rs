@@ -28,6 +28,7 @@ use conclave_admin::{
     },
 };
 use conclave_api::conclave::v1::{self as pb, planned_change::Change, stores_client::StoresClient};
+use conclave_catalog::{DEFAULT_NAME, check_pool, pool_text};
 use conclave_client::Client;
 use conclave_config::yaml::FILE_BYTES_MAX;
 
@@ -109,10 +110,12 @@ pub fn names_in_file(bytes: &[u8], dir: &Path) -> Result<Vec<String>, String> {
 /// Refuses a pool or a number of replicas that the cluster would refuse, before the first change.
 async fn check_nodes(
     client: &Client,
+    all: &pb::ListTenantsResponse,
     steps: &[Step],
     of_nodes: &[NodeStep],
 ) -> Result<(), Failure> {
-    if steps.iter().all(|step| step.placement.is_none()) {
+    let moves_nodes = of_nodes.iter().any(|step| step.moves.is_some());
+    if !moves_nodes && steps.iter().all(|step| step.placement.is_none()) {
         return Ok(());
     }
     let mut nodes = observe::nodes(client).await?;
@@ -126,6 +129,24 @@ async fn check_nodes(
         nodes
             .check_nodes(*replicas, Some(pool.as_str()))
             .map_err(|why| format!("cannot place the store {}: {why}", step.store))?;
+    }
+    // A store that keeps its placement must also keep enough nodes.
+    for step in steps.iter().filter(|step| moves_nodes && step.placement.is_none()) {
+        let Some(tenant) = find(all, &step.store) else { continue };
+        let pool = tenant.settings.as_ref().map_or("", |settings| &settings.pool);
+        let leaves = |node: &&NodeStep| node.moves.as_ref().is_some_and(|(old, _)| old == pool);
+        if let Some(NodeStep { node, .. }) = of_nodes.iter().find(leaves)
+            && step.store != DEFAULT_NAME
+            && check_pool(&nodes.usable, pool, tenant.own_replica_count).is_err()
+        {
+            return Err(format!(
+                "cannot change the node {node:?}: the pool {} would be too small for the store {}: \
+                 add a node to this pool, or give the store another one",
+                pool_text(pool),
+                step.store
+            )
+            .into());
+        }
     }
     Ok(())
 }
@@ -208,7 +229,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
             )
             .into());
         }
-        check_nodes(&client, &steps, &of_nodes).await?;
+        check_nodes(&client, &all, &steps, &of_nodes).await?;
         let issuer = match steps.iter().any(|step| step.credentials.is_some()) {
             true => Some(Issuer::new(arguments, &client).await?),
             false => None,

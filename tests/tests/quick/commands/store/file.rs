@@ -173,7 +173,9 @@ async fn one_file_moves_a_store_and_its_node_to_other_pools() {
     fails(&line("diff", first, "old"), 3, "").await;
 
     let second = "{name: n0, pool: default}, {name: n1, pool: new}";
-    fails(&line("apply", second, "old"), 1, "cannot change the node \"n0\"").await;
+    for words in ["apply --dry-run", "apply"] {
+        fails(&line(words, second, "old"), 1, "cannot change the node \"n0\"").await;
+    }
     works(&line("apply", second, "new")).await;
     works(&line("diff", second, "new")).await;
     let exported = works(&format!("store export --endpoints={}", cluster.endpoint(0))).await;
