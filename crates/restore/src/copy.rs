@@ -7,13 +7,14 @@ use bytes::Bytes;
 use conclave_admin::{
     Failure,
     arguments::{Arguments, UsageError},
+    dangers,
     output::{Format, print},
     store::{
         credentials::{Credentials, authorities_of, has_key, in_file},
         observe, replace, settings,
     },
 };
-use conclave_api::conclave::v1 as pb;
+use conclave_api::conclave::v1::{self as pb, planned_change::Change};
 use conclave_catalog::{DEFAULT, check_name};
 use conclave_config::engine::Engine;
 use conclave_consensus::GroupId;
@@ -118,6 +119,13 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     if has_failure(&jobs) {
         return transfer.report(jobs, Vec::new());
     }
+    let changes = jobs.iter().filter(|job| job.cut.is_some()).map(|job| {
+        let mut request = job.request.clone();
+        let settings = request.settings.get_or_insert_default();
+        settings.add_authorities = own_authorities.clone().unwrap_or_default();
+        Change::Create(request)
+    });
+    dangers::accept(source.wait(dangers::harms(target.client(), changes, false))?, arguments)?;
     let credentials = match options.dry_run {
         true => Credentials::check(arguments, names[0]).map(|()| Credentials::default())?,
         false => Credentials::prepare(arguments, names[0])?,

@@ -26,6 +26,7 @@ mod users;
 use conclave_admin::{
     Command, Run,
     arguments::{Arguments, Flag, UsageError},
+    dangers::GIVE_UP,
     identities::IDENTITY,
     store::{
         BUMP, BUMP_FLAG, DRY_RUN, FAR, OLD_USERS,
@@ -109,7 +110,7 @@ pub const COPY: Command = Command {
     flags: &[
         STORES, AT, REVISION, HISTORY, IDENTITY, TOLERANCE, DRY_RUN, CLOCKS, OLD_USERS, BUMP_FLAG,
         QUOTA, CLIENTS, REPLICAS, POOL, ARCHIVE, RECIPIENT, DIR_FLAG, REUSE_FLAG, CA_FLAG,
-        DAYS_FLAG, NAME_FLAG, URLS_FLAG,
+        DAYS_FLAG, NAME_FLAG, URLS_FLAG, GIVE_UP,
     ],
     run: Run::Plain(copy::run),
 };

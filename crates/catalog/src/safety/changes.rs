@@ -72,7 +72,7 @@ pub enum Harm {
     HostTaken(String),
     /// Clients at work would reach the store with this name instead, and see no error.
     MovedTo(String),
-    /// Clients that mean another store, and are refused now, would reach `default`.
+    /// Clients whose certificate has lost its store would reach `default`.
     Strays,
     /// The clients with this name have left, and would get in again.
     NameReturns(String),
@@ -201,10 +201,9 @@ impl Changes<'_> {
         let next = self.destination(after, clients, next_proof);
 
         let Some(store) = self.destination(before, clients, proof) else {
-            // `store open-default` has the purpose to let such clients in.
             let strays = next.as_deref() == Some(DEFAULT_NAME)
                 && clients.named.is_empty()
-                && !before.is_default_closed();
+                && before.choice_of(proof) == Choice::Gone;
             return strays.then(|| (DEFAULT_NAME.to_owned(), Harm::Strays));
         };
         // An administrator only visits a named store. In `default`, `root` can be a real program.

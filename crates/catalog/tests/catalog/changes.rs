@@ -167,7 +167,9 @@ fn a_client_at_work_keeps_its_store_and_gets_no_other() {
         ("close; domain corp.example", "host=shop.corp.example ca=k1", ""),
         // These clients are refused now, and still try.
         ("release old", "name=old", "default Strays"),
-        ("purge etcd", "host=etcd.other.example", "default Strays"),
+        // The refusal of this host name recommends the purge.
+        ("purge etcd", "host=etcd.other.example", ""),
+        ("purge etcd", "name=was", ""),
         ("close; release old", "name=old", ""),
         ("set apps names=app,job,new", "name=new store=apps", ""),
     ];

@@ -4,6 +4,7 @@
 mod checks;
 mod expiry;
 mod recipients;
+mod revocations;
 
 use std::{
     fs,

@@ -46,6 +46,9 @@ impl Steps {
         let closes_default = was_open && rules.default_closed();
         let skipped = stores.extract_if(.., |name, _| active.contains(&&**name)).collect();
         for found in stores.values_mut() {
+            if let Ok((store, _)) = found {
+                keep_revocations(store, &present.tombstones);
+            }
             if let Ok((store, _)) = found
                 && let settings = as_restored(store.settings.clone())
                 && let Err(error) =
@@ -58,6 +61,16 @@ impl Steps {
             found.as_ref().is_ok_and(|(store, _)| store.client_names.is_empty())
         });
         Self { domain, rules, closes_default, waves: [closed, open], skipped, warnings }
+    }
+}
+
+/// Removes the names that a store has revoked since its back-up. The store stays protected.
+fn keep_revocations(store: &mut Listed, tombstones: &[pb::Tombstone]) {
+    for gone in tombstones.iter().filter(|gone| gone.is_revoked && gone.store == store.name) {
+        if store.client_names.contains(&gone.client_name) {
+            store.client_names.retain(|name| *name != gone.client_name);
+            store.settings.had_authority = true;
+        }
     }
 }
 
