@@ -2,7 +2,7 @@
 //! HTTP annotations of etcd's services.
 
 /// The gRPC method of each path. The paths in this list are without the prefix `/v3/`.
-pub(super) const ROUTES: [(&str, &str); 86] = [
+pub(super) const ROUTES: [(&str, &str); 87] = [
     ("kv/range", "/etcdserverpb.KV/Range"),
     ("kv/put", "/etcdserverpb.KV/Put"),
     ("kv/deleterange", "/etcdserverpb.KV/DeleteRange"),
@@ -66,6 +66,7 @@ pub(super) const ROUTES: [(&str, &str); 86] = [
     ("tenants/list", "/conclave.v1.Tenants/List"),
     ("tenants/set", "/conclave.v1.Tenants/Set"),
     ("tenants/cluster", "/conclave.v1.Tenants/SetCluster"),
+    ("tenants/check", "/conclave.v1.Tenants/Check"),
     ("archive/upload", "/conclave.v1.Archive/Upload"),
     ("nodes/list", "/conclave.v1.Nodes/List"),
     ("nodes/set", "/conclave.v1.Nodes/Set"),
