@@ -245,6 +245,31 @@ async fn a_member_uses_its_own_replica_and_other_members_after_the_replica_has_s
 }
 
 #[testbed::test]
+async fn a_member_whose_replica_is_stuck_uses_other_members_if_it_finds_any() {
+    let cluster = Cluster::start(Engine::Raft, Network::Memory).await;
+    let leader = cluster.leader().await;
+    let stuck = leader % 3 + 1;
+    let client = cluster.client(stuck);
+    assert_eq!(client.propose("a".into()).await, times(1));
+    // The replica still hears its leader, but the leader does not hear the replica.
+    cluster.memory.set_link(NodeId(stuck), NodeId(leader), Link { cut: true, ..Link::default() });
+    assert_eq!(cluster.client(stuck).read("a".into()).await, times(1));
+    assert_eq!(client.propose("b".into()).await, Err(CallError::Unknown));
+    assert_eq!(client.propose("a".into()).await, times(2));
+    assert_eq!(client.read("b".into()).await, times(0));
+
+    // These clients find no other member, so they return to their own replica.
+    let alone = cluster.handle(stuck).client(GROUP, [], TIMEOUT);
+    let misled = cluster.handle(stuck).client(GROUP, [NodeId(OUTSIDER)], TIMEOUT);
+    let mending = async {
+        sleep(Duration::from_secs(2)).await;
+        cluster.set_isolated(stuck, false);
+    };
+    let answers = tokio::join!(alone.read("a".into()), misled.read("a".into()), mending);
+    assert_eq!(answers, (times(2), times(2), ()));
+}
+
+#[testbed::test]
 async fn a_lost_reply_is_unknown_before_the_deadline_and_the_command_is_not_repeated() {
     let cluster = Cluster::start(Engine::Raft, Network::Memory).await;
     let client = cluster.client(OUTSIDER);

@@ -118,7 +118,8 @@ impl Handle {
     /// A client of a group whose members [serve](Self::serve) it. The client uses this node's
     /// replica if there is one that knows a leader. Otherwise it asks `nodes`, and the members that
     /// they name. The transport must know their addresses. Keep the client, because it remembers
-    /// which member answers.
+    /// which member answers. After this node's replica has been busy or has not answered, the
+    /// client prefers other members for 30 seconds.
     ///
     /// Each call ends after `timeout` at the latest. Until then, the client repeats reads, and
     /// commands that a member has refused. If a member with a command is silent for two seconds,
@@ -179,13 +180,17 @@ impl Client {
                 Status::QueryFailed => {
                     return Err(CallError::Query(String::from_utf8_lossy(&reply.body).into()));
                 }
-                Status::Busy => failure = CallError::Busy,
+                Status::Busy => {
+                    self.members.avoid_if_own(contact);
+                    failure = CallError::Busy;
+                }
                 Status::Refused => {
                     self.members.forget(contact);
                     failure = CallError::Unavailable;
                 }
                 Status::Unknown => {
                     self.members.forget(contact);
+                    self.members.avoid_if_own(contact);
                     if kind == Kind::Propose {
                         return Err(CallError::Unknown);
                     }

@@ -27,6 +27,8 @@ const FRESH_FOR: Duration = Duration::from_millis(500);
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// A follower must forward each command. After this time, the client looks for the leader again.
 const FOLLOWER_FOR: Duration = Duration::from_secs(2);
+/// After this node's replica has failed a request, the client prefers other members for this long.
+const AVOID_OWN_FOR: Duration = Duration::from_secs(30);
 /// A client ignores further members in the answer to a probe.
 const LEARNED_MAX: usize = 64;
 
@@ -63,6 +65,8 @@ pub(super) struct Members {
     /// The members according to the last node that knew a leader.
     learned: Mutex<BTreeSet<NodeId>>,
     chosen: Mutex<Option<Chosen>>,
+    /// When this node's replica last failed a request, for example because it is catching up.
+    own_failed_at: Mutex<Option<Instant>>,
     /// One call searches, and the other calls wait for its result.
     searching: tokio::sync::Mutex<()>,
 }
@@ -75,6 +79,7 @@ impl Members {
             given,
             learned: Mutex::default(),
             chosen: Mutex::default(),
+            own_failed_at: Mutex::default(),
             searching: tokio::sync::Mutex::default(),
         }
     }
@@ -89,6 +94,7 @@ impl Members {
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut probes = FuturesUnordered::new();
         let mut follower = None;
+        let begun = Instant::now();
         loop {
             if let Some(contact) = self.known()? {
                 return Ok(contact);
@@ -113,6 +119,10 @@ impl Members {
                     }
                     let mut nodes = &self.given | &*self.learned.lock();
                     nodes.remove(&self.handle.shared.node);
+                    // No other member can take the request, so the own replica is the only chance.
+                    if nodes.is_empty() || begun.elapsed() >= FRESH_FOR {
+                        *self.own_failed_at.lock() = None;
+                    }
                     probes.extend(nodes.into_iter().map(|node| self.probe(node)));
                 }
             }
@@ -125,7 +135,8 @@ impl Members {
         if shared.is_closed() {
             return Err(CallError::Stopped);
         }
-        if serve::leader(shared, self.group).is_some() {
+        let avoids_own = self.own_failed_at.lock().is_some_and(|at| at.elapsed() < AVOID_OWN_FOR);
+        if !avoids_own && serve::leader(shared, self.group).is_some() {
             return Ok(Some(Contact { node: shared.node, epoch: shared.calls.epoch.0 }));
         }
         Ok(self.chosen.lock().filter(Chosen::is_usable).map(|chosen| chosen.contact))
@@ -140,6 +151,13 @@ impl Members {
     /// Lets the next request search again, unless another member was chosen meanwhile.
     pub(super) fn forget(&self, contact: Contact) {
         self.chosen.lock().take_if(|chosen| chosen.contact == contact);
+    }
+
+    /// If the member is this node, lets the next requests go to other members.
+    pub(super) fn avoid_if_own(&self, contact: Contact) {
+        if contact.node == self.handle.shared.node {
+            *self.own_failed_at.lock() = Some(Instant::now());
+        }
     }
 
     /// Returns when the member has fallen silent or has restarted.
