@@ -113,7 +113,8 @@ impl TransactionManager {
         Self { dispatcher, forgetting, _background: background }
     }
 
-    /// Registers a participant, and replaces any earlier participant with the same id.
+    /// Registers a participant, and replaces any earlier participant with the same id. If one
+    /// `Arc` has two ids, a transaction that names both fails with [`BeginError::Twice`].
     ///
     /// The manager also starts recovery for this participant. Recovery finishes the prepared
     /// transactions of dead coordinators. [`Options::recovers`] can switch recovery off.
@@ -180,16 +181,24 @@ impl TransactionManager {
     /// [`NotBegun`](CommitError::NotBegun), [`NotRegistered`](CommitError::NotRegistered) or
     /// [`Closed`](CommitError::Closed).
     pub async fn begin(&self, transaction: Transaction) -> Result<Ongoing, CommitError> {
-        {
-            let known = self.dispatcher.participants.read();
-            if let Some((unknown, _)) =
-                transaction.parts.iter().find(|(id, _)| !known.contains_key(id))
-            {
-                return Err(CommitError::NotRegistered(*unknown));
-            }
-        }
+        self.check_participants(&transaction)?;
         self.wait_for_epoch().await;
         self.dispatcher.begin(transaction)
+    }
+
+    /// A participant with two ids would take its second part for a repetition of the first one.
+    fn check_participants(&self, transaction: &Transaction) -> Result<(), CommitError> {
+        let known = self.dispatcher.participants.read();
+        let mut addresses = Vec::with_capacity(transaction.parts.len());
+        for (id, _) in &transaction.parts {
+            let registered = known.get(id).ok_or(CommitError::NotRegistered(*id))?;
+            addresses.push((Arc::as_ptr(&registered.participant).cast::<()>(), *id));
+        }
+        addresses.sort_unstable();
+        match addresses.windows(2).find(|pair| pair[0].0 == pair[1].0) {
+            Some(pair) => Err(CommitError::NotBegun(BeginError::Twice(pair[1].1))),
+            None => Ok(()),
+        }
     }
 
     /// Whether the transaction is in progress: undecided, or decided but not carried out by all
