@@ -5,6 +5,7 @@
 mod batch;
 mod decisions;
 mod encoding;
+mod founders;
 mod log;
 mod machine;
 mod node;

@@ -2,6 +2,7 @@
 
 use std::{
     fmt,
+    future::ready,
     hash::{BuildHasher as _, RandomState},
     io,
     path::Path,
@@ -23,7 +24,7 @@ use conclave_transport::{BindError, TcpOptions, TcpTransport};
 use parking_lot::Mutex;
 use tokio::{sync::SetOnce, task::JoinSet};
 
-use crate::{BoxError, GroupLog, Machine, Resource, Shard};
+use crate::{BoxError, GroupLog, Machine, Resource, Shard, founders::Founders};
 
 /// After this time, a call to a group fails, and the coordinator repeats it.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,6 +39,20 @@ pub enum NodeError {
     /// The list of a group's nodes is empty.
     #[error("group {0} needs at least one node")]
     NoNodes(GroupId),
+    /// The list of a group's nodes differs from the list that this node has recorded.
+    #[error(
+        "group {group} began on the nodes {first:?}, but the list is now {given:?}, which would \
+         found a second, empty copy; give the first list, and change members only with \
+         `Handle::reconfigure`"
+    )]
+    OtherNodes {
+        /// The id of the group.
+        group: GroupId,
+        /// The ids of the nodes in the recorded list.
+        first: Vec<u64>,
+        /// The ids of the nodes in the refused list.
+        given: Vec<u64>,
+    },
     /// The port cannot be opened.
     #[error(transparent)]
     Bind(#[from] BindError),
@@ -75,6 +90,7 @@ pub struct Node {
     shell: Shell,
     log: Arc<dyn LogStore>,
     states: Arc<dyn StateEngine>,
+    founders: Arc<tokio::sync::Mutex<Founders>>,
     first_end: Arc<SetOnce<(GroupId, GroupEnd)>>,
     /// One task for each replica waits for its end.
     watchers: Mutex<JoinSet<()>>,
@@ -108,21 +124,31 @@ impl Node {
     }
 
     /// Takes over the running shell of the node `id`, with any transport and any storage. `log`
-    /// must be the log of this shell. `states` stores the checkpoints of all replicas.
+    /// must be the log of this shell. `states` stores the checkpoints of all replicas, and the
+    /// list of nodes of each group.
     pub fn new(
         id: NodeId,
         shell: Shell,
         log: Arc<dyn LogStore>,
         states: Arc<dyn StateEngine>,
     ) -> Self {
-        Self { id, shell, log, states, first_end: Arc::default(), watchers: Mutex::default() }
+        Self {
+            id,
+            shell,
+            log,
+            states,
+            founders: Arc::default(),
+            first_end: Arc::default(),
+            watchers: Mutex::default(),
+        }
     }
 
     /// Returns the shard that `nodes` replicate. If this node is one of them, first starts its
     /// replica with `engine` and `resource`. The call waits for no other node.
     ///
     /// # Errors
-    /// If `nodes` is empty, or if the replica does not start, for example because it already runs.
+    /// If `nodes` is empty, or differs from the first list that this node has got for the group.
+    /// Also if the replica does not start, for example because it already runs.
     pub async fn shard(
         &self,
         group: GroupId,
@@ -184,14 +210,21 @@ impl Node {
         if self.handle().role(group).is_some() {
             return Err(AddError::Exists(group).into());
         }
+        self.check_founders(group, nodes).await?;
         if nodes.contains(&self.id) {
             let (boot, machine) = self.load(group, nodes, open).await?;
             let state = boot.state.clone();
             let core = engine(boot).map_err(NodeError::Engine)?;
             let queries = machine.queries();
             let handle = self.handle();
-            handle.add_group(GroupSetup { group, core, machine: Box::new(machine), state }).await?;
-            handle.serve(group, queries).map_err(|_| AddError::Stopped)?;
+            let setup = GroupSetup { group, core, machine: Box::new(machine), state };
+            if let Err(why) = handle.add_group(setup).await {
+                return Err(self.failure_or(why.into()).await);
+            }
+            if handle.serve(group, queries).is_err() {
+                let end = handle.ended(group).await;
+                return Err(self.failure_or(NodeError::Ended(group, end)).await);
+            }
             let first_end = Arc::clone(&self.first_end);
             spawn_in(&mut self.watchers.lock(), async move {
                 let _ = first_end.set((group, handle.ended(group).await));
@@ -200,7 +233,23 @@ impl Node {
         Ok(self.handle().client(group, nodes.iter().copied(), CALL_TIMEOUT))
     }
 
-    /// Reads the disk on another thread, because the other groups of this node are running.
+    /// Prefers the failure of the shell, because `error` is then only its consequence.
+    async fn failure_or(&self, error: NodeError) -> NodeError {
+        let handle = self.handle();
+        tokio::select! {
+            biased;
+            why = handle.failed() => why.into(),
+            error = ready(error) => error,
+        }
+    }
+
+    async fn check_founders(&self, group: GroupId, nodes: &[NodeId]) -> Result<(), NodeError> {
+        let mut founders = Arc::clone(&self.founders).lock_owned().await;
+        let states = Arc::clone(&self.states);
+        let given = nodes.iter().map(|node| node.0).collect();
+        on_disk(move || founders.check(&*states, group, given)).await
+    }
+
     async fn load(
         &self,
         group: GroupId,
@@ -212,17 +261,24 @@ impl Node {
         let replica = ReplicaId(self.id.0);
         let founders = Membership::of_voters(nodes.iter().map(|node| (ReplicaId(node.0), *node)));
         let seed = RandomState::new().hash_one((group, replica));
-        let loading = spawn_blocking(move || {
+        on_disk(move || {
             let store = open_state(&*states, &*log, group)?;
             let saved = store.checkpoint().map(|last| last.meta);
             let boot = boot_group(&*log, group, replica, saved, &founders, boot_time(), seed)?;
             Ok((boot, open(store)?))
-        });
-        match loading.await.map_err(tokio::task::JoinError::try_into_panic) {
-            Ok(loaded) => loaded,
-            Err(Ok(panic)) => std::panic::resume_unwind(panic),
-            Err(Err(_)) => Err(AddError::Stopped.into()),
-        }
+        })
+        .await
+    }
+}
+
+/// Uses the disk on another thread, because the other groups of this node are running.
+async fn on_disk<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, NodeError> + Send + 'static,
+) -> Result<T, NodeError> {
+    match spawn_blocking(work).await.map_err(tokio::task::JoinError::try_into_panic) {
+        Ok(done) => done,
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        Err(Err(_)) => Err(AddError::Stopped.into()),
     }
 }
 

@@ -12,6 +12,12 @@ use crate::BoxError;
 const PREFIX: u8 = b'k';
 /// A larger result rejects the part, because it might not reach a caller on another node.
 const RESULT_BYTES_MAX: usize = 4 << 20;
+/// A snapshot cannot divide a value, so a much larger one would never reach a lagging replica.
+const VALUE_BYTES_MAX: usize = 4 << 20;
+/// The keys and values that one part writes. They stay in memory until the transaction ends.
+const WRITTEN_BYTES_MAX: usize = 16 << 20;
+/// The text of an error is cut to this length, so that the rejection reaches its caller.
+const REASON_BYTES_MAX: usize = 64 << 10;
 
 /// New values by stored key. `None` removes a key.
 pub(crate) type Writes = BTreeMap<Bytes, Option<Bytes>>;
@@ -24,10 +30,11 @@ pub trait Resource: Send + Sync + 'static {
     ///
     /// Each replica calls this method, sometimes more than once for the same part. So it must
     /// depend only on its arguments, and have no effect outside of `keys`. A panic stops all
-    /// replicas.
+    /// replicas, and again at each start, until a corrected version runs.
     ///
     /// # Errors
-    /// An error aborts the transaction. The caller gets its text in [`Refusal::Rejected`].
+    /// An error aborts the transaction. The caller gets the first 64 KiB of its text in
+    /// [`Refusal::Rejected`].
     fn run(&self, keys: &mut Keys<'_>, part: &[u8]) -> Result<Bytes, BoxError>;
 
     /// Decides a transaction that has only this shard. If the coordinator has its own rule, return
@@ -99,7 +106,8 @@ impl Keys<'_> {
         Ok(found.into_iter().filter_map(|(key, value)| Some((key.slice(1..), value?))).collect())
     }
 
-    /// Sets the value of a key.
+    /// Sets the value of a key. The shard rejects the part if a value has more than 4 MiB, or if
+    /// all written keys and values together have more than 16 MiB.
     ///
     /// # Errors
     /// See [`Keys`].
@@ -132,13 +140,10 @@ impl Attempt {
     /// Runs a part without changing the map. Fails only if the disk fails.
     pub(crate) fn run(resource: &dyn Resource, map: &Map, part: &[u8]) -> Result<Self, StateError> {
         let mut keys = Keys { map, reads: Vec::new(), writes: Writes::new(), failure: None };
-        let result = match resource.run(&mut keys, part) {
-            Ok(value) if value.len() > RESULT_BYTES_MAX => {
-                Err(Refusal::Rejected("the result of the part is larger than 4 MiB".into()))
-            }
-            Ok(value) => Ok(value),
-            Err(why) => Err(Refusal::Rejected(why.to_string().into())),
-        };
+        // A panic must not become a rejection. A corrected version would then apply the part when
+        // it replays the log, although the caller was told that the transaction was aborted.
+        let result = resource.run(&mut keys, part);
+        let result = result.and_then(|value| check_sizes(value, &keys.writes)).map_err(rejection);
         let Keys { reads, writes, failure, .. } = keys;
         if let Some(why) = failure {
             return Err(why);
@@ -149,6 +154,27 @@ impl Attempt {
         locks.extend(only_read.map(|span| Lock { span, exclusive: false }));
         Ok(Self { result, locks, writes })
     }
+}
+
+fn check_sizes(result: Bytes, writes: &Writes) -> Result<Bytes, BoxError> {
+    if result.len() > RESULT_BYTES_MAX {
+        return Err("the result of the part is larger than 4 MiB".into());
+    }
+    if writes.values().flatten().any(|value| value.len() > VALUE_BYTES_MAX) {
+        return Err("the part writes a value that is larger than 4 MiB".into());
+    }
+    let key_bytes: usize = writes.keys().map(|key| key.len() - size_of_val(&PREFIX)).sum();
+    let value_bytes: usize = writes.values().flatten().map(Bytes::len).sum();
+    if key_bytes + value_bytes > WRITTEN_BYTES_MAX {
+        return Err("the part writes more than 16 MiB".into());
+    }
+    Ok(result)
+}
+
+pub(crate) fn rejection(why: impl fmt::Display) -> Refusal {
+    let text = why.to_string();
+    let end = text.floor_char_boundary(REASON_BYTES_MAX);
+    Refusal::Rejected(Bytes::copy_from_slice(&text.as_bytes()[..end]))
 }
 
 fn stored(key: &[u8]) -> Result<Bytes, StateError> {

@@ -16,6 +16,7 @@ use crate::{
     BoxError,
     batch::Batcher,
     encoding::{decode, encode},
+    resource::rejection,
     votes::Query,
 };
 
@@ -51,8 +52,9 @@ impl Shard {
     /// [`Patience::InTurn`].
     ///
     /// # Errors
-    /// [`Refusal::Rejected`] if the part fails or changes a key. [`Refusal::Conflict`] if a key is
-    /// still locked after 10 s. [`ParticipantError::Unavailable`] if the group does not answer.
+    /// [`Refusal::Rejected`] if the part fails, changes a key, or has more than 8 MiB.
+    /// [`Refusal::Conflict`] if a key is still locked after 10 s.
+    /// [`ParticipantError::Unavailable`] if the group does not answer.
     pub async fn read(&self, part: Bytes) -> Result<Bytes, ParticipantError> {
         let query = Query::Read(part);
         let deadline = Instant::now() + READ_PATIENCE;
@@ -67,7 +69,7 @@ impl Shard {
     }
 
     async fn query<T: DeserializeOwned>(&self, query: &Query) -> Result<T, ParticipantError> {
-        let reply = self.batcher.group.read(encode(query)).await.map_err(unavailable)?;
+        let reply = self.batcher.group.read(encode(query)).await.map_err(call_failure)?;
         decode(&reply).map_err(unavailable)
     }
 
@@ -81,12 +83,15 @@ impl Shard {
             }
             _ => self.batcher.propose(command).await,
         };
-        match reply {
-            Ok(reply) => decode(&reply).map_err(unavailable),
-            // The coordinator must not repeat the request, because it can never succeed.
-            Err(why @ CallError::TooLarge) => Err(Refusal::Rejected(why.to_string().into()).into()),
-            Err(why) => Err(unavailable(why)),
-        }
+        decode(&reply.map_err(call_failure)?).map_err(unavailable)
+    }
+}
+
+fn call_failure(why: CallError) -> ParticipantError {
+    match why {
+        // The caller must not repeat the request, because it can never succeed.
+        CallError::TooLarge => rejection(why).into(),
+        _ => unavailable(why),
     }
 }
 

@@ -436,3 +436,62 @@ fn the_formats_stay_the_same() {
     let found = lines.join("\n");
     assert!(found == include_str!("../testdata/format-1.txt").trim_end(), "\n{found}");
 }
+
+#[test]
+fn a_second_part_of_a_transaction_is_rejected_and_the_first_promise_stays() {
+    let mut shard = Replica::new(SHARD);
+    shard.ask(prepare(1, "a=1", NOW));
+    shard.restart();
+    assert!(shard.ask(prepare(1, "b=1", NOW)).contains("two participant ids"));
+    assert_eq!(shard.read("a?"), Err(Refusal::Conflict));
+    assert_eq!(shard.ask(prepare(1, "a=1", NOW)), "prepared ");
+    shard.ask(finish(1, Outcome::Abort));
+    assert_eq!(shard.read("*").unwrap(), "");
+}
+
+/// The part `3 5` writes three values of five bytes.
+fn fill(keys: &mut Keys<'_>, part: &[u8]) -> Result<Bytes, BoxError> {
+    let (count, bytes) = str::from_utf8(part)?.split_once(' ').ok_or("syntax")?;
+    let value = Bytes::from(vec![0; bytes.parse()?]);
+    for key in 0..count.parse::<u32>()? {
+        keys.put(key.to_be_bytes(), value.clone())?;
+    }
+    Ok(Bytes::new())
+}
+
+#[test]
+fn a_part_that_writes_too_much_is_rejected() {
+    let mut shard = Replica::new(|store| Machine::shard(store, fill));
+    assert!(shard.ask(alone(1, "1 4194305", NOW)).contains("larger than 4 MiB"));
+    assert!(shard.ask(prepare(2, "5 4194304", NOW)).contains("more than 16 MiB"));
+    assert_eq!(shard.machine.contents()().1, []);
+    assert_eq!(shard.ask(alone(3, "3 4194304", NOW)), "done ");
+}
+
+#[test]
+fn a_part_that_needs_more_locks_than_a_shard_has_is_rejected() {
+    let mut shard = Replica::new(|store| Machine::shard(store, fill));
+    assert!(shard.ask(alone(1, "262145 0", IN_TURN)).contains("more than 262144 locks"));
+    assert_eq!(shard.ask(alone(2, "1 0", NOW)), "done ");
+}
+
+#[test]
+fn a_long_reason_is_cut_between_two_characters() {
+    fn wordy(_: &mut Keys<'_>, _: &[u8]) -> Result<Bytes, BoxError> {
+        Err("€".repeat(3_000_000).into())
+    }
+
+    let mut shard = Replica::new(|store| Machine::shard(store, wordy));
+    assert!(shard.ask(alone(1, "", NOW)) == "€".repeat((64 << 10) / 3));
+}
+
+/// A rejection would be unsafe: a corrected version would apply the part when it replays the log.
+#[test]
+#[should_panic(expected = "a bug in the part")]
+fn a_part_that_panics_gets_no_answer() {
+    fn broken(_: &mut Keys<'_>, _: &[u8]) -> Result<Bytes, BoxError> {
+        panic!("a bug in the part")
+    }
+
+    Replica::new(|store| Machine::shard(store, broken)).ask(alone(1, "", NOW));
+}

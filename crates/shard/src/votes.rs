@@ -28,7 +28,7 @@ use crate::{
     BoxError, Resource,
     encoding::{decode, encode},
     machine::{Callers, State},
-    resource::{Attempt, Writes},
+    resource::{Attempt, Writes, rejection},
 };
 
 // These limits change the effect of commands. They are constants, because all replicas and all
@@ -119,13 +119,22 @@ impl Votes {
             {
                 (part, *patience)
             }
+            // This is no repetition. The promise stays until the coordinator sends the abort.
+            Request::Prepare { part, .. } if self.manager.prepared_part(txn) != Some(part) => {
+                let why = rejection("the transaction names this shard under two participant ids");
+                return Ok(Some(Reply::Refused(why)));
+            }
             _ => {
                 let promise = self.promises.remove(&txn).unwrap_or_default();
                 self.step(Input::Request { txn, request });
                 return self.carry_out(map, txn, promise).map(Some);
             }
         };
-        let Attempt { result, mut locks, writes } = Attempt::run(&*self.resource, map, part)?;
+        let Attempt { mut result, mut locks, writes } = Attempt::run(&*self.resource, map, part)?;
+        if locks.len() > LOCKS_MAX {
+            result = Err(rejection(format!("the part needs more than {LOCKS_MAX} locks")));
+            locks.clear();
+        }
         let result = match self.acquire(txn, &mut locks, held, patience) {
             Ok(Acquired::Granted) => result,
             Ok(Acquired::Waiting) => {
@@ -235,7 +244,7 @@ impl Votes {
     fn read(&self, map: &Map, part: &[u8]) -> Result<Result<Bytes, Refusal>, StateError> {
         let Attempt { result, locks, writes } = Attempt::run(&*self.resource, map, part)?;
         if !writes.is_empty() {
-            return Ok(Err(Refusal::Rejected("a read must not change a key".into())));
+            return Ok(Err(rejection("a read must not change a key")));
         }
         let is_locked = locks.iter().any(|lock| self.table.is_held(lock));
         Ok(if is_locked { Err(Refusal::Conflict) } else { result })

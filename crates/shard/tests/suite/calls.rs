@@ -3,17 +3,18 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use conclave_commit::conformance;
+use conclave_commit::{CommitError, Options, TransactionManager, conformance};
 use conclave_consensus::{GroupId, NodeId};
 use conclave_shard::{Node, NodeError, Shard};
 use conclave_storage::{MemoryEngine, MemoryLog};
 use conclave_transport::MemoryNetwork;
 use conclave_twopc::{
-    DecisionLog, Epoch, Outcome, Participant as _, ParticipantError, Patience, Refusal, TxnId,
+    BeginError, DecisionLog, Epoch, Outcome, Participant as _, ParticipantError, ParticipantId,
+    Patience, Refusal, Transaction, TxnId,
 };
 use futures::future::join_all;
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::{Engine, Numbers, PAXOS, Part, RAFT, decode, numbers, start};
 
@@ -124,6 +125,57 @@ async fn a_part_that_is_larger_than_an_entry_is_rejected() {
     let shard = remote_shard(&nodes).await;
     let refused = shard.prepare(txn(1), vec![0; 5 << 20].into(), Patience::None).await;
     assert!(matches!(refused, Err(ParticipantError::Refused(Refusal::Rejected(_)))), "{refused:?}");
+    let read = shard.read(vec![0; 9 << 20].into()).await;
+    assert!(matches!(read, Err(ParticipantError::Refused(Refusal::Rejected(_)))), "{read:?}");
+}
+
+#[testbed::test]
+async fn each_node_refuses_another_list_of_nodes_after_a_restart() {
+    let disks = disks();
+    let nodes = start_all(&disks).await;
+    remote_shard(&nodes).await.prepare(txn(1), add(1), Patience::None).await.unwrap();
+    nodes.into_iter().for_each(Node::stop);
+
+    for node in start_all(&disks).await {
+        let changed = node.shard(GROUP, &[NodeId(4), NodeId(1)], RAFT, numbers).await;
+        let text = changed.unwrap_err().to_string();
+        assert!(text.contains("[1, 2, 3]") && text.contains("[1, 4]"), "{text}");
+        node.shard(GROUP, &[3, 1, 2].map(NodeId), RAFT, numbers).await.unwrap();
+    }
+}
+
+#[testbed::test]
+async fn a_transaction_that_names_one_shard_under_two_ids_does_not_begin() {
+    let nodes = start_all(&disks()).await;
+    let shard = remote_shard(&nodes).await;
+    let log = nodes[3].decision_log(GroupId(2), &[NodeId(4)], RAFT).await.unwrap();
+    let manager = TransactionManager::start(log, Options::of("m"));
+    let ids = [1, 2].map(ParticipantId);
+    for id in ids {
+        manager.register(id, shard.clone());
+    }
+    let both = Transaction { parts: ids.map(|id| (id, add(1))).into(), ..Transaction::default() };
+    assert_eq!(manager.commit(both).await, Err(CommitError::NotBegun(BeginError::Twice(ids[1]))));
+}
+
+#[testbed::test]
+async fn a_node_that_has_lost_its_disk_says_why_it_starts_no_replica() {
+    let network = MemoryNetwork::new();
+    let start_empty = |id| {
+        start(id, Some(&network), Arc::new(MemoryLog::default()), Arc::new(MemoryEngine::new()))
+    };
+    let mut nodes = join_all((1..=3).map(start_empty)).await;
+    remote_shard(&nodes).await.prepare(txn(1), add(1), Patience::None).await.unwrap();
+    sleep(5 * SECOND).await;
+    nodes.pop().unwrap().stop();
+    network.leave(NodeId(3));
+
+    let emptied = start_empty(3).await;
+    let _ = emptied.shard(GROUP, &MEMBERS, RAFT, numbers).await;
+    let reason = timeout(60 * SECOND, emptied.failed()).await.unwrap().to_string();
+    assert!(reason.contains("another log"), "{reason}");
+    let next = emptied.shard(GroupId(2), &MEMBERS, RAFT, numbers).await;
+    assert_eq!(next.unwrap_err().to_string(), reason);
 }
 
 #[testbed::test]

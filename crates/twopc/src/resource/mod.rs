@@ -301,6 +301,12 @@ impl ResourceManager {
         self.prepared.sorted().into_iter().map(|(txn, prepared)| (txn, &prepared.part))
     }
 
+    /// The part of a transaction, if the transaction is prepared.
+    #[must_use]
+    pub fn prepared_part(&self, txn: TxnId) -> Option<&Bytes> {
+        self.prepared.get(&txn).map(|prepared| &prepared.part)
+    }
+
     /// Handles an input.
     ///
     /// # Errors
