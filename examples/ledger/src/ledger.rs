@@ -95,12 +95,13 @@ impl Ledger {
     /// Each node opens new shards, and tries to fill them. So a move survives the death of a node.
     pub(crate) async fn follow(&self) -> Result<(), BoxError> {
         loop {
-            if let Ok(count) = self.count_in(0).await {
-                self.open_shards(count).await?;
-                if self.count_in(count - 1).await.is_ok_and(|known| known < count) {
-                    // The move fails if another node was first, or if a shard does not answer.
-                    let _ = self.fill(count - 1).await;
-                }
+            for shard in 0..self.count() {
+                self.open_shards(self.count_in(shard).await.unwrap_or_default()).await?;
+            }
+            let count = self.count();
+            if self.count_in(count - 1).await.is_ok_and(|known| known < count) {
+                // The move fails if another node was first, or if a shard does not answer.
+                let _ = self.fill(count - 1).await;
             }
             sleep(PAUSE).await;
         }

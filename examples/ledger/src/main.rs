@@ -5,7 +5,8 @@
 mod accounts;
 mod ledger;
 
-use std::{io::stdin, process::ExitCode};
+use std::io::{BufRead as _, stdin};
+use std::process::ExitCode;
 
 use conclave_consensus::NodeId;
 use conclave_shard::{BoxError, Node};
@@ -13,8 +14,9 @@ use conclave_transport::{ClusterId, TcpOptions};
 
 use crate::{accounts::Part, ledger::Ledger};
 
-async fn answer(ledger: &Ledger, request: &str) -> Result<String, BoxError> {
-    let balances = match request.split_whitespace().collect::<Vec<_>>()[..] {
+async fn answer(ledger: &Ledger, request: &[u8]) -> Result<String, BoxError> {
+    let balances = match str::from_utf8(request)?.split_whitespace().collect::<Vec<_>>()[..] {
+        ["transfer", from, to, _] if from == to => Err("a transfer needs two different accounts")?,
         ["transfer", from, to, amount] => {
             let amount = i64::from(amount.parse::<u32>()?);
             ledger.add(&[(from, -amount), (to, amount)]).await?
@@ -38,7 +40,9 @@ async fn run() -> Result<(), BoxError> {
     let node = Node::open(directory, options, (1..).map(NodeId).zip(addresses)).await?;
     let ledger = Ledger::open(node, number.clone(), addresses.len() as u64).await?;
     let (sender, mut requests) = tokio::sync::mpsc::channel(1);
-    std::thread::spawn(move || stdin().lines().try_for_each(|line| sender.blocking_send(line)));
+    std::thread::spawn(move || {
+        stdin().lock().split(b'\n').try_for_each(|line| sender.blocking_send(line))
+    });
     let serving = async {
         while let Some(request) = requests.recv().await {
             let answer = answer(&ledger, &request?).await;

@@ -13,7 +13,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use conclave_hashring::{KeyHash, jump};
+use conclave_consensus::{GroupId, NodeId};
+use conclave_hashring::{HashRing, KeyHash, jump};
 
 const NODES: usize = 5;
 const ACCOUNTS: usize = 48;
@@ -209,4 +210,57 @@ fn nodes_that_die_while_accounts_move_lose_no_money_and_block_no_account() {
         cluster.shards += 1;
         cluster.kill_and_check(round, answers, round % 2 == 1);
     }
+}
+
+#[test]
+#[ignore = "long: real processes"]
+fn bad_requests_get_an_error_and_change_nothing() {
+    let cluster = Cluster::with_money();
+    let node = &cluster.nodes[0];
+    for request in [&b"transfer 0 0 5000000\n"[..], b"transfer 0 \xff 1\n"] {
+        node.process.stdin.as_ref().unwrap().write_all(request).unwrap();
+        assert!(node.answer().starts_with("error"));
+    }
+    assert_eq!(node.balances(3), cluster.balances);
+}
+
+#[test]
+#[ignore = "long: real processes"]
+fn a_node_does_not_start_with_fewer_addresses() {
+    let mut cluster = Cluster::with_money();
+    cluster.nodes.clear();
+    for index in 0..3 {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_conclave-ledger"));
+        command.arg(cluster.directory(index)).arg((index + 1).to_string());
+        let output = command.args(&cluster.addresses[..3]).output().unwrap();
+        assert!(String::from_utf8_lossy(&output.stderr).contains("the list is now [1, 2, 3]"));
+    }
+    cluster.nodes = (0..NODES).map(|index| cluster.start(index)).collect();
+    assert_eq!(cluster.nodes[0].balances(3), cluster.balances);
+}
+
+#[test]
+#[ignore = "long: real processes"]
+fn an_added_shard_works_after_a_restart_while_the_first_shard_has_no_quorum() {
+    let ring: HashRing<NodeId> = (1..=NODES as u64).map(NodeId).collect();
+    // Group 1 records the outcomes, and the shards begin with group 2.
+    let has_quorum = |group: u64, dead: &[usize; 2]| {
+        let nodes = ring.get_n(GroupId(group).to_string(), 3);
+        !dead.iter().all(|index| nodes.contains(&&NodeId(*index as u64 + 1)))
+    };
+    let mut pairs = (0..NODES).flat_map(|first| (0..first).map(move |second| [first, second]));
+    let dead = pairs.find(|dead| !has_quorum(2, dead) && has_quorum(1, dead)).unwrap();
+    let added = (3..).find(|shard| has_quorum(2 + u64::from(*shard), &dead)).unwrap();
+
+    let mut cluster = Cluster::with_money();
+    for shards in 4..=added + 1 {
+        cluster.nodes[0].ask("add-shard");
+        cluster.nodes[0].balances(shards);
+    }
+    let request = format!("list {added}");
+    let before = cluster.nodes[0].ask(&request);
+    cluster.nodes.clear();
+    let living = (0..NODES).filter(|index| !dead.contains(index));
+    cluster.nodes = living.map(|index| cluster.start(index)).collect();
+    assert_eq!(cluster.nodes[0].ask(&request), before);
 }
