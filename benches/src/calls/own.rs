@@ -48,6 +48,7 @@ pub(super) async fn administer(site: &Site) -> Result<()> {
             "Stores/SetDomain",
             "Tenants/List",
             "Tenants/SetCluster",
+            "Tenants/Check",
             "Transactions/List",
             "Archive/Upload",
             "Following/Position",
