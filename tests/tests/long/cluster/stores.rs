@@ -346,7 +346,7 @@ async fn stores_keep_their_own_data_while_nodes_fail() -> Result<()> {
         if node == 0 {
             // Delete the store while this node is down. So the node still has the old store when it
             // restarts.
-            administer(&trial, &["delete", REBORN], "there is no store")?;
+            administer(&trial, &["delete", REBORN, "--give-up", REBORN], "there is no store")?;
             stores.pop().context("a store")?.wait_for_deletion().await?;
             create(&trial, REBORN, "raft").await?;
             stores.push(Store::start(&client, REBORN, "the new store")?);
