@@ -120,7 +120,8 @@ fn needed(path: &str) -> &'static str {
         // `console::users::a_reader_sees_only_its_keys_and_root_sees_everything` checks this.
         "Now" | "Fleet" | "Report" | "Series" | "Busy" | "Leases" | "Locks" | "Watches" => "any",
         "Keys" | "History" => "read",
-        "Placement" | "Survey" | "Check" => "read all",
+        "Placement" | "Survey" => "read all",
+        "Check" if service.ends_with(".Room") => "read all",
         "List" if service.ends_with(".Nodes") || service.ends_with(".Transactions") => "read all",
         // A lease with keys needs more permissions than a lease without keys. The leases in this
         // test have no keys.
